@@ -111,6 +111,7 @@ impl From<StartError> for NodeError {
     fn from(error: StartError) -> Self {
         use StartError::*;
         let kind = match &error {
+            _ if error.is_out_of_resources() => NodeErrorKind::OutOfResources,
             Tls(_) | NotAlone { .. } => NodeErrorKind::InvalidOptions,
             Resolve { .. } | NotHere { .. } | PortTaken { .. } | Listen { .. } => {
                 NodeErrorKind::Address
@@ -127,6 +128,7 @@ impl From<StartError> for NodeError {
 impl From<OpenError> for NodeError {
     fn from(error: OpenError) -> Self {
         let kind = match &error {
+            _ if error.is_out_of_descriptors() => NodeErrorKind::OutOfResources,
             OpenError::Locked { .. } => NodeErrorKind::DirectoryInUse,
             OpenError::OtherNode { .. } => NodeErrorKind::InvalidOptions,
             _ => NodeErrorKind::Storage,

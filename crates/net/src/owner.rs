@@ -128,7 +128,7 @@ impl OwnerCheck {
         let kernel = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(protocol))?;
         kernel.set_nonblocking(true)?;
         let local_uid = geteuid().as_raw();
-        Ok(Self { kernel: Mutex::new(kernel), local_uid, overflow_uid: overflow_uid() })
+        Ok(Self { kernel: Mutex::new(kernel), local_uid, overflow_uid: overflow_uid()? })
     }
 
     /// Returns the owner of the other end of a TCP `connection`, unless that is this process's
@@ -208,14 +208,20 @@ fn canonical(address: io::Result<SockAddr>) -> io::Result<SocketAddr> {
 
 /// Returns the id that stands for unmapped accounts, or `None` if the user namespace maps all of
 /// them. The id is then that of an ordinary account, usually `nobody`.
-fn overflow_uid() -> Option<u32> {
+fn overflow_uid() -> io::Result<Option<u32>> {
+    // A file may be missing, but a lack of descriptors says nothing about the namespace.
+    let read = |path| match fs::read_to_string(path) {
+        Err(error) if is_exhausted(&error) => Err(error),
+        result => Ok(result.ok()),
+    };
     // A kernel without user namespaces has no such file.
-    let map = fs::read_to_string("/proc/self/uid_map").ok()?;
+    let Some(map) = read("/proc/self/uid_map")? else { return Ok(None) };
     let counts = map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u64>().ok());
-    (counts.sum::<u64>() < u32::MAX.into()).then(|| {
-        let text = fs::read_to_string("/proc/sys/kernel/overflowuid").unwrap_or_default();
-        text.trim().parse().unwrap_or(DEFAULT_OVERFLOW_UID)
-    })
+    if counts.sum::<u64>() >= u32::MAX.into() {
+        return Ok(None);
+    }
+    let text = read("/proc/sys/kernel/overflowuid")?.unwrap_or_default();
+    Ok(Some(text.trim().parse().unwrap_or(DEFAULT_OVERFLOW_UID)))
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -25,6 +25,8 @@ pub struct WriteError {
     pub is_full: bool,
     /// Whether the cause is that the file or its directory no longer exists.
     pub is_missing: bool,
+    /// Whether the cause is that the process or the system has no free file descriptor.
+    pub is_out_of_descriptors: bool,
 }
 
 /// The result of a step in opening a data directory.
@@ -56,7 +58,7 @@ pub enum OpenError {
         /// The path of the data directory.
         path: String,
         /// The error from the operating system.
-        cause: String,
+        cause: io::Error,
         /// A suggested fix.
         hint: &'static str,
     },
@@ -168,6 +170,17 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Returns whether the cause is that the process or the system has no free file descriptor.
+    pub fn is_out_of_descriptors(&self) -> bool {
+        match self {
+            Self::Directory { cause, .. } | Self::Read { cause, .. } => {
+                is_out_of_descriptors(cause)
+            }
+            Self::Write(error) => error.is_out_of_descriptors,
+            _ => false,
+        }
+    }
+
     /// Returns the error for intact data at `offset` that this build cannot decode.
     pub(super) fn not_understood(path: String, offset: u64, cause: DecodeError) -> Self {
         match cause {
@@ -191,11 +204,14 @@ pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some("free some space"),
         ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
         ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),
-        _ if matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE)) => {
-            Some("raise the limit on open files with `ulimit -n`")
-        }
+        _ if is_out_of_descriptors(cause) => Some("raise the limit on open files with `ulimit -n`"),
         _ => None,
     }
+}
+
+/// Returns whether `cause` says that the process or the system has no free file descriptor.
+pub(super) fn is_out_of_descriptors(cause: &io::Error) -> bool {
+    matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE))
 }
 
 fn process(pid: Option<u32>) -> String {

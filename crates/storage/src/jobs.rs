@@ -179,9 +179,10 @@ impl Job {
     }
 }
 
-/// Frees the blocks of an unlinked snapshot file in small steps.
+/// Frees the blocks of an unlinked snapshot file in small steps. The steps only protect the syncs
+/// of the log, so a node that is stopping leaves the rest to the close of the file.
 pub(super) fn free(disk: &mut dyn Disk, options: StorageOptions, file: &FileHandle) -> WriteResult {
-    while file.shorten(FREED_BYTES) {
+    while !disk.is_stopping() && file.shorten(FREED_BYTES) {
         match wal::sync(disk, options, "", file) {
             Err(error) if !error.is_full => return Err(error),
             _ => {}

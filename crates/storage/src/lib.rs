@@ -22,7 +22,8 @@
 //! the process must exit. The next process rewrites every record that it can read but cannot prove
 //! to be durable. There are two exceptions. If the disk fills up during the write of a snapshot or a
 //! spare, the unfinished file is removed and the log continues. If the directory has been deleted,
-//! the process keeps running without it (`location`).
+//! the process keeps running without it (`location`). A lack of file descriptors fails no write or
+//! sync, but only an open, which a running node repeats (`disk::shortage`).
 //!
 //! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a
 //! record refers to it, the older segments can be released and reused (`snapshots`). Until then,
@@ -431,7 +432,11 @@ impl Storage {
 
     /// Carries out a log write on this thread.
     fn write_log(&mut self, write: LogWrite) -> WriteResult {
-        let file = self.write(|wal, disk| write.run(disk, wal.options()))?;
+        // The callers block until the record is durable, so they wait for a descriptor as well.
+        let file = self.write(|wal, disk| match disk.waiting_handle() {
+            Some(mut waiting) => write.run(&mut *waiting, wal.options()),
+            None => write.run(disk, wal.options()),
+        })?;
         self.on_logged(file);
         Ok(())
     }
@@ -522,6 +527,13 @@ impl Storage {
     /// Fails if a thread cannot be spawned.
     pub fn start_workers(&mut self, threads: &ThreadGroup, wake: &Wake) -> io::Result<()> {
         self.disk.start_workers(threads, wake)
+    }
+
+    /// Makes the jobs give up the work that the next start does not need, such as a spare. They may
+    /// then fail, so do not call [`Storage::next_event`] afterwards. Dropping the storage has the
+    /// same effect.
+    pub fn begin_stop(&mut self) {
+        self.disk.begin_stop();
     }
 
     /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not

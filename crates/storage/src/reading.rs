@@ -9,6 +9,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::SnapshotId;
 
 use super::disk::{self, Disk, FileHandle};
+use super::error::is_out_of_descriptors;
 use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::{Storage, WriteResult, wal};
@@ -77,14 +78,18 @@ impl OpenSnapshot {
 }
 
 impl Storage {
-    /// Opens the current snapshot for reading in chunks. Returns `None` if there is no snapshot.
+    /// Opens the current snapshot for reading in chunks. Returns `None` if there is no snapshot, or
+    /// no free file descriptor. Repeat the call in a later turn.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened. The log depends on this file, so the process must exit
-    /// as after a failed write.
+    /// Fails if the file cannot be opened for another reason. The log depends on this file, so the
+    /// process must exit as after a failed write.
     pub fn open_snapshot(&mut self) -> WriteResult<Option<OpenSnapshot>> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
+        if file.as_ref().is_err_and(is_out_of_descriptors) {
+            return Ok(None);
+        }
         let file = self.write(|_, disk| {
             file.map_err(|cause| wal::failed(disk, "open", &snapshot_name(id.index), &cause))
         })?;

@@ -3,7 +3,9 @@
 //!
 //! A background job ([`super::jobs`]) prepares the next spare long before the log needs it.
 
-use super::wal::{create, remove, rename, sync, write};
+use std::io::ErrorKind;
+
+use super::wal::{create, failed, remove, rename, sync, write};
 use super::{Disk, StorageOptions, WriteResult};
 
 /// The file name of a blank spare: a zero-filled file that will become a log segment.
@@ -123,6 +125,10 @@ pub(super) fn make(
 fn fill(disk: &mut dyn Disk, options: StorageOptions, part_bytes: u64) -> WriteResult {
     let file = create(disk, UNFINISHED_SPARE)?;
     for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
+        // A stop must not wait for up to 64 syncs. The next start removes the unfinished file.
+        if disk.is_stopping() {
+            return Err(failed(disk, "fill", UNFINISHED_SPARE, &ErrorKind::Interrupted.into()));
+        }
         let end = options.segment_bytes.min(start + part_bytes) as usize;
         for offset in (start as usize..end).step_by(ZEROES.len()) {
             write(
@@ -141,6 +147,7 @@ fn fill(disk: &mut dyn Disk, options: StorageOptions, part_bytes: u64) -> WriteR
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::FileDisk;
 
     #[test]
     fn late_spares_use_fewer_syncs_until_they_catch_up() {
@@ -155,5 +162,16 @@ mod tests {
             spares.on_roll();
         }
         assert_eq!(spares.part_bytes(), usual);
+    }
+
+    #[test]
+    fn stopping_node_gives_up_its_spare() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut disk = FileDisk::open(directory.path()).unwrap();
+        let mut of_worker = disk.share();
+        disk.begin_stop();
+        assert!(make(&mut of_worker, StorageOptions::default(), PART_BYTES).is_err());
+        assert_eq!(disk.open(UNFINISHED_SPARE).unwrap().size().unwrap(), 0);
+        assert!(disk.open(SPARE).is_err());
     }
 }

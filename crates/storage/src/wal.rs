@@ -22,7 +22,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::Writer;
 
 use super::disk::{self, Disk, FileHandle};
-use super::error::io_error_hint;
+use super::error::{io_error_hint, is_out_of_descriptors};
 use super::segment::{
     PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil,
     page_floor, put_record, record_bytes,
@@ -595,6 +595,14 @@ pub(super) fn failed(
     let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
     let is_missing =
         matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
+    let is_out_of_descriptors = is_out_of_descriptors(cause);
     let cause = format!("{cause}{hint}");
-    WriteError { action, path: disk.path_of(name), cause, is_full, is_missing }
+    WriteError {
+        action,
+        path: disk.path_of(name),
+        cause,
+        is_full,
+        is_missing,
+        is_out_of_descriptors,
+    }
 }

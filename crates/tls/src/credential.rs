@@ -74,13 +74,32 @@ pub struct Policy {
 
 /// Why a credential cannot be loaded. The message names the file, if there is one.
 #[derive(Clone, PartialEq, Eq, Error)]
-#[error("{0}")]
-pub struct CredentialError(String);
+#[error("{message}")]
+pub struct CredentialError {
+    message: String,
+    /// The operating system's error number, if a file could not be read.
+    errno: Option<i32>,
+}
+
+impl CredentialError {
+    pub(super) fn new(message: String) -> Self {
+        Self { message, errno: None }
+    }
+
+    pub(super) fn of_read(message: String, cause: &std::io::Error) -> Self {
+        Self { message, errno: cause.raw_os_error() }
+    }
+
+    /// Returns the operating system's error if a file could not be read.
+    pub fn os_error(&self) -> Option<std::io::Error> {
+        self.errno.map(std::io::Error::from_raw_os_error)
+    }
+}
 
 /// Shows the message, because a `main` that returns this error prints this form.
 impl std::fmt::Debug for CredentialError {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(&self.0)
+        formatter.write_str(&self.message)
     }
 }
 
@@ -161,7 +180,7 @@ impl Credential {
             (Some(cert), Some(key)) => Some(vec![cert.clone(), key.clone()]),
             (None, None) => None,
             _ => {
-                return Err(CredentialError(
+                return Err(CredentialError::new(
                     "a certificate and its key must be given together".to_owned(),
                 ));
             }
@@ -177,12 +196,12 @@ impl Credential {
         let mut sources = Vec::new();
         for (part, paths) in parts {
             if let Some(paths) = paths {
-                sources.push(Source::open(part, paths, &mut loaded).map_err(CredentialError)?);
+                sources.push(Source::open(part, paths, &mut loaded)?);
             }
         }
         let credential = Self::new(loaded, sources)?;
         reload::start(&credential, &threads)
-            .map_err(|error| CredentialError(format!("cannot start a thread: {error}")))?;
+            .map_err(|error| CredentialError::new(format!("cannot start a thread: {error}")))?;
         Ok(credential)
     }
 
@@ -197,10 +216,12 @@ impl Credential {
     ) -> Result<Self, CredentialError> {
         let mut loaded = Loaded::new(policy);
         if let Some(ca) = ca {
-            loaded.set(Part::Cas, &[ca.into()]).map_err(CredentialError)?;
+            loaded.set(Part::Cas, &[ca.into()]).map_err(CredentialError::new)?;
         }
         if let Some((chain, key)) = certificate {
-            loaded.set(Part::Certificate, &[chain.into(), key.into()]).map_err(CredentialError)?;
+            loaded
+                .set(Part::Certificate, &[chain.into(), key.into()])
+                .map_err(CredentialError::new)?;
         }
         Self::new(loaded, Vec::new())
     }
@@ -212,10 +233,10 @@ impl Credential {
             verifier.cas = Arc::new(TrustedCas::of_system());
         }
         if role != Role::Client && loaded.certificate.is_none() {
-            return Err(CredentialError("a server needs a certificate".to_owned()));
+            return Err(CredentialError::new("a server needs a certificate".to_owned()));
         }
         if role == Role::Node {
-            loaded.check_local_eventually().map_err(CredentialError)?;
+            loaded.check_local_eventually().map_err(CredentialError::new)?;
         }
         let current = Mutex::new(Arc::new(loaded));
         Ok(Self(Arc::new(Shared {

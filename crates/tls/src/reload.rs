@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use kvstore_core::worker::ThreadGroup;
 
-use super::credential::{Credential, Loaded, Part, lock};
+use super::credential::{Credential, CredentialError, Loaded, Part, lock};
 use super::unix_now;
 
 /// How often the files of a credential are read.
@@ -32,7 +32,7 @@ pub fn generation() -> u64 {
 }
 
 /// The contents of a source's files, or why they cannot be read.
-type Contents = Result<Vec<Vec<u8>>, String>;
+type Contents = Result<Vec<Vec<u8>>, CredentialError>;
 
 /// The files of one part of a credential.
 pub(super) struct Source {
@@ -50,7 +50,7 @@ impl Source {
         part: Part,
         paths: Vec<PathBuf>,
         loaded: &mut Loaded,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, CredentialError> {
         // Make the paths absolute, because the process may change its working directory before they
         // are read again.
         let paths: Vec<_> =
@@ -58,7 +58,7 @@ impl Source {
         let contents = read_all(&paths)?;
         let result = loaded.set(part, &contents);
         let source = Self { part, paths, in_force: Ok(contents), found: None };
-        result.map_err(|why| format!("{source:?}: {why}"))?;
+        result.map_err(|why| CredentialError::new(format!("{source:?}: {why}")))?;
         Ok(source)
     }
 
@@ -75,7 +75,7 @@ impl Source {
         let Some(contents) = before.filter(|before| self.found.as_ref() == Some(before)) else {
             return Ok(None);
         };
-        let contents = contents?;
+        let contents = contents.map_err(|error| error.to_string())?;
         let mut next = current.clone();
         next.set(self.part, &contents).map_err(|why| format!("{self:?}: {why}"))?;
         // Keep the current certificate until the new one is valid. Each further reload checks
@@ -184,7 +184,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn explain(path: &Path, error: &io::Error) -> String {
+fn explain(path: &Path, error: &io::Error) -> CredentialError {
     let hint = match error.kind() {
         io::ErrorKind::NotFound => {
             "; correct the path, or put the file there (in Kubernetes, add it to the Secret)"
@@ -194,5 +194,5 @@ fn explain(path: &Path, error: &io::Error) -> String {
         }
         _ => "",
     };
-    format!("{}: {error}{hint}", path.display())
+    CredentialError::of_read(format!("{}: {error}{hint}", path.display()), error)
 }

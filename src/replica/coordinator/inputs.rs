@@ -176,6 +176,11 @@ impl Replica {
         JournalFile { recorder, storage, membership, slowness, raft }
     }
 
+    /// Makes the disk jobs give up the work that the next start does not need. No turn may follow.
+    pub(crate) fn begin_storage_stop(&mut self) {
+        self.storage.begin_stop();
+    }
+
     /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its
     /// writes that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {

@@ -43,6 +43,8 @@ impl JournalUpkeep {
 
     /// Saves the remaining changes before the process exits.
     pub(crate) fn finish(&mut self, replica: &mut Replica) {
+        // The journal shares its worker with the spare segment, and must not wait for that.
+        replica.begin_storage_stop();
         if self.save_at.is_some() {
             self.write = Some(replica.journal().save());
         }

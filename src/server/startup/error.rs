@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_net::is_exhausted;
 use kvstore_storage::{Recovered, WriteError};
 use kvstore_tls::CredentialError;
 use thiserror::Error;
@@ -109,6 +110,17 @@ impl StartError {
     /// records are often not ready yet.
     pub fn may_pass(&self) -> bool {
         matches!(self, StartError::Resolve { .. } | StartError::NotHere { .. })
+    }
+
+    /// Returns whether the cause is a lack of file descriptors, threads or memory.
+    pub fn is_out_of_resources(&self) -> bool {
+        match self {
+            Self::Descriptors { .. } | Self::System(_) => true,
+            Self::Resolve { cause, .. } | Self::Listen { cause, .. } => is_exhausted(cause),
+            Self::Tls(error) => error.os_error().as_ref().is_some_and(is_exhausted),
+            Self::Key(error) => error.is_out_of_descriptors(),
+            _ => false,
+        }
     }
 
     /// Returns the `Removed` error if the data directory records that this node was removed from

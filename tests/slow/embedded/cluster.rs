@@ -12,7 +12,7 @@ use kvstore_testkit::setup::{PATIENT, prepared, prepared_with};
 use crate::{failed_start, kv};
 
 /// Returns the options that embed `node` of `cluster`, whose first `size` nodes are the members.
-fn options(cluster: &Cluster, node: usize, size: usize) -> NodeOptions {
+pub(crate) fn options(cluster: &Cluster, node: usize, size: usize) -> NodeOptions {
     let members = (0..size).map(|member| (member as u64 + 1, cluster.endpoint(member)));
     NodeOptions::new(cluster.data(node)).with_members(node as u64 + 1, members)
 }

@@ -22,7 +22,7 @@ const CHILD: &str = "EMBEDDED_TEST_CHILD";
 
 /// Runs `body` in a new process that runs only the calling test, under `launcher` if that is not
 /// empty. Returns what the child has printed on stderr.
-fn in_child(launcher: &[&str], body: impl FnOnce() -> Result<()>) -> Result<String> {
+pub(crate) fn in_child(launcher: &[&str], body: impl FnOnce() -> Result<()>) -> Result<String> {
     if env::var_os(CHILD).is_some() {
         return body().map(|()| String::new());
     }
@@ -38,7 +38,7 @@ fn in_child(launcher: &[&str], body: impl FnOnce() -> Result<()>) -> Result<Stri
 }
 
 /// Calls `action` once, from the first log call on the thread called `name` after this one.
-fn on_next_log_of(name: &'static str, action: impl FnOnce() + Send + 'static) {
+pub(crate) fn on_next_log_of(name: &'static str, action: impl FnOnce() + Send + 'static) {
     struct Trap(&'static str, Mutex<Option<Box<dyn FnOnce() + Send>>>);
     impl log::Log for Trap {
         fn enabled(&self, _: &log::Metadata) -> bool {
@@ -57,7 +57,7 @@ fn on_next_log_of(name: &'static str, action: impl FnOnce() + Send + 'static) {
 }
 
 /// Returns the options of a node with TLS, and a function that makes its thread `kv1-tls-reload` log.
-fn with_tls(directory: &TempDir) -> Result<(NodeOptions, impl Fn() -> Result<()>)> {
+pub(crate) fn with_tls(directory: &TempDir) -> Result<(NodeOptions, impl Fn() -> Result<()>)> {
     let certificates = directory.path().join("certificates");
     certify(&certificates)?;
     let [ca, cert, key] = ["ca.crt", "node-1.crt", "node-1.key"].map(|it| certificates.join(it));

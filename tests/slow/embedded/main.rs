@@ -1,6 +1,7 @@
 //! Tests of nodes that run inside the test's process.
 
 mod cluster;
+mod guest;
 mod host;
 mod lone;
 

@@ -5,6 +5,7 @@
 //! virtual call costs far less than the system call behind it. [`FileDisk`] is a real directory.
 
 mod node_files;
+mod shortage;
 mod workers;
 
 use std::ffi::OsStr;
@@ -14,6 +15,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore_core::worker::{ThreadGroup, Wake};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -22,7 +24,7 @@ use rustix::process::{Pid, test_kill_process};
 
 use self::node_files::{check_files, make_private};
 use self::workers::Workers;
-use super::error::io_error_hint;
+use super::error::{io_error_hint, is_out_of_descriptors};
 use super::{BackupError, FinishedJob, Job, OpenError, OpenResult};
 
 /// One flat directory of files. File names contain no path separators.
@@ -85,6 +87,20 @@ pub trait Disk: Debug {
     /// called whenever a job completes.
     fn start_workers(&mut self, _threads: &ThreadGroup, _wake: &Wake) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Returns a handle to this directory that waits for a free file descriptor instead of failing,
+    /// as those of the worker threads do. Returns `None` if this disk has no workers.
+    fn waiting_handle(&self) -> Option<Box<dyn Disk>> {
+        None
+    }
+
+    /// Makes the jobs give up the work that the next start does not need.
+    fn begin_stop(&mut self) {}
+
+    /// Returns whether the node has run its last turn, so that no job's result is used any more.
+    fn is_stopping(&self) -> bool {
+        false
     }
 
     /// Starts a job. Returns its result if it completes during the call; otherwise
@@ -194,6 +210,18 @@ pub struct FileDisk {
     lock: Option<Arc<LockHolder>>,
     is_read_only: bool,
     workers: Option<Workers>,
+    /// Whether opening a file waits while the process has no free file descriptor.
+    waits_for_descriptors: bool,
+    /// All handles to the directory share this flag.
+    is_stopping: Arc<AtomicBool>,
+}
+
+impl Drop for FileDisk {
+    fn drop(&mut self) {
+        if self.workers.is_some() {
+            self.begin_stop();
+        }
+    }
 }
 
 /// A file that is unlocked when it is dropped. Closing it is not enough, because a child process
@@ -215,6 +243,8 @@ impl FileDisk {
             lock: lock.map(LockHolder).map(Arc::new),
             is_read_only,
             workers: None,
+            waits_for_descriptors: false,
+            is_stopping: Arc::default(),
         }
     }
 
@@ -227,6 +257,7 @@ impl FileDisk {
             directory: Arc::clone(&self.directory),
             lock: self.lock.clone(),
             workers: None,
+            is_stopping: Arc::clone(&self.is_stopping),
             ..*self
         }
     }
@@ -252,7 +283,7 @@ impl FileDisk {
     /// # Errors
     /// The same as for [`FileDisk::open`].
     pub fn for_recovery(path: &Path) -> OpenResult<Self> {
-        let rejected = |cause| directory_error(path, &cause);
+        let rejected = |cause| directory_error(path, cause);
         create_durably(path).map_err(rejected)?;
         check_access(path).map_err(rejected)?;
         let directory = File::open(path).map_err(rejected)?;
@@ -268,7 +299,7 @@ impl FileDisk {
     /// # Errors
     /// The same as for [`FileDisk::open`].
     pub fn read_only(path: &Path) -> OpenResult<Self> {
-        let rejected = |cause| directory_error(path, &cause);
+        let rejected = |cause| directory_error(path, cause);
         if !fs::metadata(path).map_err(rejected)?.is_dir() {
             return Err(rejected(ErrorKind::NotADirectory.into()));
         }
@@ -313,7 +344,7 @@ impl FileDisk {
     /// # Errors
     /// Returns the error that a node would report if it started in this directory.
     pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> OpenResult {
-        let rejected = |cause| directory_error(path, &cause);
+        let rejected = |cause| directory_error(path, cause);
         check_access(path).map_err(rejected)?;
         // Sync the directory to detect a file system that has switched to read-only after an error,
         // which the access check does not reveal. The sync modifies nothing.
@@ -332,7 +363,9 @@ impl FileDisk {
     /// Opens the file `name` with `flags`. A new file is accessible only to its owner.
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
-        Ok(retry_on_intr(|| rustix::fs::openat(&self.directory.0, name, flags, mode))?.into())
+        self.open_when_possible(name, || {
+            Ok(retry_on_intr(|| rustix::fs::openat(&self.directory.0, name, flags, mode))?.into())
+        })
     }
 
     fn writable(&self) -> io::Result<()> {
@@ -357,7 +390,7 @@ fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     match taken {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => Err(locked_error(path)),
-        Err(TryLockError::Error(cause)) => Err(directory_error(path, &cause)),
+        Err(TryLockError::Error(cause)) => Err(directory_error(path, cause)),
     }
 }
 
@@ -396,7 +429,11 @@ fn create_durably(path: &Path) -> io::Result<()> {
         // and before that sync. If the parent cannot be opened, kvstore cannot have created the
         // directory, so there is nothing to sync. The same holds if the parent cannot be synced, as
         // in a read-only file system image.
-        return File::open(parent).map_or(Ok(()), |parent| ignore_unsupported(parent.sync_all()));
+        return match File::open(parent) {
+            Ok(parent) => ignore_unsupported(parent.sync_all()),
+            Err(cause) if is_out_of_descriptors(&cause) => Err(cause),
+            Err(_) => Ok(()),
+        };
     }
     create_durably(parent)?;
     match DirBuilder::new().mode(0o700).create(path) {
@@ -407,9 +444,9 @@ fn create_durably(path: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
-    let hint = io_error_hint(cause).unwrap_or("fix the cause");
-    OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), hint }
+fn directory_error(path: &Path, cause: io::Error) -> OpenError {
+    let hint = io_error_hint(&cause).unwrap_or("fix the cause");
+    OpenError::Directory { path: path.display().to_string(), cause, hint }
 }
 
 /// Converts a failure to open the lock file into an error. The error names the lock file if it
@@ -419,7 +456,7 @@ fn lock_error(path: &Path, cause: io::Error) -> OpenError {
     if lock.exists() && cause.kind() == ErrorKind::PermissionDenied {
         OpenError::Read { path: lock.display().to_string(), cause }
     } else {
-        directory_error(path, &cause)
+        directory_error(path, cause)
     }
 }
 
@@ -437,7 +474,7 @@ fn locked_error(path: &Path) -> OpenError {
 
 impl Disk for FileDisk {
     fn occupy(&mut self) -> OpenResult {
-        self.writable().map_err(|cause| directory_error(&self.path, &cause))?;
+        self.writable().map_err(|cause| directory_error(&self.path, cause))?;
         let lock = match &self.lock {
             Some(lock) => lock,
             None => self.lock.insert(Arc::new(LockHolder(lock_file(&self.path)?))),
@@ -454,7 +491,7 @@ impl Disk for FileDisk {
     fn list(&mut self) -> io::Result<Vec<String>> {
         // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
+        for entry in self.open_when_possible("", || fs::read_dir(&self.path))? {
             let entry = entry?;
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 names.extend(entry.file_name().into_string());
@@ -551,6 +588,18 @@ impl Disk for FileDisk {
     fn start_workers(&mut self, threads: &ThreadGroup, wake: &Wake) -> io::Result<()> {
         self.workers = Some(Workers::start(self, threads, wake)?);
         Ok(())
+    }
+
+    fn waiting_handle(&self) -> Option<Box<dyn Disk>> {
+        self.workers.is_some().then(|| Box::new(self.share_waiting()) as _)
+    }
+
+    fn begin_stop(&mut self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
     }
 
     fn begin(&mut self, job: Job) -> Option<FinishedJob> {

@@ -14,7 +14,7 @@ use crate::{OpenError, OpenResult, is_node_file_name};
 /// Checks that every entry with the name of a data file is a regular file. A named pipe could block
 /// forever, and a directory would cause a failure much later, in the middle of a write.
 pub(super) fn check_files(path: &Path) -> OpenResult {
-    let rejected = |cause: io::Error| directory_error(path, &cause);
+    let rejected = |cause: io::Error| directory_error(path, cause);
     for entry in fs::read_dir(path).map_err(rejected)? {
         let entry = entry.map_err(rejected)?;
         let is_ours = is_node_file(&entry.file_name());

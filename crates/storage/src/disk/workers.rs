@@ -37,7 +37,7 @@ impl Workers {
             (JobKind::Passwords, "passwords"),
             (JobKind::Drops, "drops"),
         ] {
-            let mut disk = disk.share();
+            let mut disk = disk.share_waiting();
             let wake = Wake::clone(wake);
             let run = move |job: Job| job.run(&mut disk);
             workers.insert(kind, Worker::start(threads, name, MAX_JOBS, run, move || wake())?);
