@@ -106,7 +106,7 @@ struct ClientEnd {
     link: LinkId,
     node: usize,
     process: u64,
-    /// The arrival time of the last response, once the connection has carried a watch or a login.
+    /// The arrival time of the last response, once a request on the connection has relied on TCP.
     ordered_after: Option<Instant>,
 }
 

@@ -161,9 +161,11 @@ impl World {
             }
             return;
         };
-        // TCP cannot lose one message on a connection that keeps working, and these two requests rely
-        // on that. The client would wait 20 s for them, and so would the calls that depend on them.
-        let needs_tcp = matches!(body, RequestBody::Watch { .. } | RequestBody::LogIn { .. });
+        // TCP cannot lose one message on a connection that keeps working, and these requests rely
+        // on that. The client would wait 20 s for a watch or a login, and forever for a request
+        // without a deadline, such as a contender's read of its position.
+        let needs_tcp = matches!(body, RequestBody::Watch { .. } | RequestBody::LogIn { .. })
+            || request.time_left_ms == u32::MAX;
         if needs_tcp {
             end.ordered_after.get_or_insert(self.now);
         }
@@ -217,8 +219,8 @@ impl World {
 
     /// Returns the arrival times of a response in message mode.
     ///
-    /// Once a connection has carried a watch or a login, its responses are not reordered or
-    /// duplicated, and losing one breaks the connection without telling the client.
+    /// Once a connection has carried a request that relies on TCP, its responses are not reordered
+    /// or duplicated, and losing one breaks the connection without telling the client.
     pub(super) fn send_response(
         &mut self,
         connection: Connection,
