@@ -37,7 +37,9 @@ pub fn describe_missing_data(path: &Path) -> String {
             "The member has set its earlier data aside, so give the latest of {} instead",
             path.with_extension("old-*").display()
         ),
-        None => "Check that it is the --data-dir of a member, and that its disk is mounted".into(),
+        None => {
+            "Check that it is the data directory of a member, and that its disk is mounted".into()
+        }
     };
     format!("the directory contains no cluster data. {advice}")
 }

@@ -20,7 +20,11 @@
 //! |---|---|
 //! | run three copies that survive the loss of one | [`NodeOptions::with_members`] |
 //! | use locks, elections, watches and transactions | [`client`], which is the crate `kvstore-client` |
-//! | test your program's failover | the crate `kvstore-test-cluster` |
+//! | report health and metrics | [`EmbeddedNode::state`], [`EmbeddedNode::metrics`] |
+//! | add, replace or remove a member | [`client::Client::change_members`] |
+//! | take a backup, and restore it | [`client::Client::backup`], [`Restore`] |
+//! | create certificates for TLS | `CertificateRequest`, with the feature `certificates` |
+//! | test your program's failover and operations | the crate `kvstore-test-cluster` |
 //! | read a complete service with its tests | `examples/primary` in the repository |
 //!
 //! The package is called `kvstore-node`. Turn off its default features, which only build the
@@ -32,10 +36,8 @@
 //!
 //! # Stability
 //!
-//! The stable API is the items at the root of this crate, and [`client`]. The modules [`server`] and
-//! [`replica`] are the node itself, and can change in any release. `server` is the event loop, and
-//! `replica` connects Raft and the log on disk to the state machine in [`kvstore_store`].
-//! `docs/learning/architecture.md` explains how they fit together.
+//! Everything outside the module [`unstable`] is stable. That module is the node itself, which
+//! `docs/learning/architecture.md` explains.
 
 // The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
@@ -45,14 +47,41 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod embed;
-#[doc(hidden)]
-pub mod etcd_layout;
-pub mod replica;
-pub mod server;
+mod etcd_layout;
+mod replica;
+mod restore;
+mod server;
 
 #[doc(inline)]
 pub use kvstore_client as client;
 
-pub use self::embed::{EmbeddedNode, NodeError, NodeErrorKind, NodeOptions, NodeTls};
-#[doc(inline)]
-pub use self::server::Ending;
+#[cfg(feature = "certificates")]
+pub use self::embed::{CertificateError, CertificateRequest};
+pub use self::embed::{EmbeddedNode, NodeError, NodeErrorKind, NodeOptions, Restore, Restored};
+pub use self::server::config::NodeTls;
+pub use self::server::{Condition, Ending, NodeState};
+
+/// **Not stable.** The node itself, for this project's programs and tests. Any release may change it.
+pub mod unstable {
+    pub use crate::embed::NodeThread;
+
+    /// The layout of the data directories of `kv_etcd` and etcd.
+    pub mod etcd_layout {
+        pub use crate::etcd_layout::*;
+    }
+
+    /// Connects Raft and the log on disk to the state machine.
+    pub mod replica {
+        pub use crate::replica::*;
+    }
+
+    /// Creates the data directory of a new cluster from existing data.
+    pub mod restore {
+        pub use crate::restore::*;
+    }
+
+    /// The event loop.
+    pub mod server {
+        pub use crate::server::*;
+    }
+}

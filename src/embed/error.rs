@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use kvstore_storage::OpenError;
 
+use super::advice::describe;
 use crate::server::{RunError, StartError};
 
-/// Why a node did not start, has stopped, or does not serve. The text is for people, and may
-/// change.
+/// Why a node did not start, has stopped or does not serve, or why a restore has failed. The text is
+/// for people, and may change.
 #[derive(Clone)]
 pub struct NodeError {
     kind: NodeErrorKind,
@@ -31,6 +32,11 @@ pub enum NodeErrorKind {
     /// The data directory is damaged, or cannot be read, written or synced. No write that the disk
     /// has failed was acknowledged.
     Storage,
+    /// The source of a [restore](crate::Restore) is incomplete, damaged or not a backup, or it is newer
+    /// than this machine's clock.
+    UnusableBackup,
+    /// The directory into which to restore is not empty.
+    DirectoryNotEmpty,
     /// The node was removed from its cluster, and cannot run on this data directory again.
     Removed,
     /// The cluster needs a newer release, has lost committed writes that this node has, or has
@@ -48,32 +54,18 @@ pub enum NodeErrorKind {
 }
 
 impl NodeError {
-    pub(super) fn new(kind: NodeErrorKind, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    /// Creates an error from a program's own `cause`. This is not part of the stable API.
+    #[doc(hidden)]
+    pub fn new(kind: NodeErrorKind, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind, cause: cause.into().into() }
     }
 
     pub(super) fn of_hung_thread(timeout: Duration) -> Self {
         let message = format!(
             "a thread of the node has not ended within {timeout:?}, and keeps the data directory \
-             locked until it does: check the disk and DNS"
+             locked until it does: check the disk"
         );
         Self::new(NodeErrorKind::TimedOut, message)
-    }
-
-    /// Rewords the advice that is meant for the operator of the program `kvstore`.
-    pub(super) fn without_flags(self) -> Self {
-        let message = match self.cause.downcast_ref() {
-            Some(OpenError::Locked { path, pid }) if *pid == Some(std::process::id()) => format!(
-                "{path} is in use by a node of this process: drop that node, and wait until any \
-                 hung thread of it has ended"
-            ),
-            _ => self
-                .to_string()
-                .replace("another process is using", "another listener has")
-                .replace(" (--data-dir)", "")
-                .replace("--data-dir", "directory"),
-        };
-        Self::new(self.kind, message)
     }
 
     /// Returns the kind of this error.
@@ -82,8 +74,8 @@ impl NodeError {
         self.kind
     }
 
-    /// Returns the internal error, to which the program `kvstore` adds advice about its flags. This
-    /// is not part of the stable API.
+    /// Returns the internal error, which each of our programs words for its own user. This is not part
+    /// of the stable API.
     #[doc(hidden)]
     #[must_use]
     pub fn internal(&self) -> &(dyn Error + 'static) {
@@ -93,7 +85,7 @@ impl NodeError {
 
 impl fmt::Display for NodeError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.cause, formatter)
+        formatter.write_str(&describe(self.internal()))
     }
 }
 
@@ -104,7 +96,19 @@ impl fmt::Debug for NodeError {
     }
 }
 
-impl Error for NodeError {}
+impl Error for NodeError {
+    /// Returns the operating system's error if there is one, and otherwise the node's own.
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        let cause = self.internal();
+        Some(match (cause.downcast_ref(), cause.downcast_ref()) {
+            (Some(StartError::Resolve { cause, .. } | StartError::Listen { cause, .. }), _)
+            | (_, Some(OpenError::Directory { cause, .. } | OpenError::Read { cause, .. })) => {
+                cause
+            }
+            _ => cause.source().unwrap_or(cause),
+        })
+    }
+}
 
 #[doc(hidden)]
 impl From<StartError> for NodeError {
@@ -142,7 +146,9 @@ impl From<RunError> for NodeError {
     fn from(error: RunError) -> Self {
         let kind = match &error {
             RunError::Write(_) => NodeErrorKind::Storage,
-            RunError::Unfit(_) | RunError::Displaced { .. } => NodeErrorKind::Unfit,
+            RunError::Unfit(_) | RunError::NoRoot | RunError::Displaced { .. } => {
+                NodeErrorKind::Unfit
+            }
             RunError::Panic(_) => NodeErrorKind::Panicked,
             RunError::Aborted => NodeErrorKind::Stopped,
             RunError::Poll(_) => NodeErrorKind::OutOfResources,

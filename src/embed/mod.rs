@@ -1,27 +1,40 @@
 //! Runs a node on a thread of the caller's process.
 //!
-//! [`EmbeddedNode`] is the handle. `options` turns the caller's settings into the configuration that
-//! the program `kvstore` gets from its flags. `run` is the node's thread, which reports to the
-//! handle through `progress`.
+//! [`EmbeddedNode`] is the handle. `options` turns the caller's settings into the node's
+//! configuration, and `advice` words the errors. `thread` runs the node that `open` has loaded, and
+//! reports to the handle through `progress`. `restore` and `certificates` prepare a node's files.
 
+mod advice;
+#[cfg(feature = "certificates")]
+mod certificates;
 mod error;
+mod open;
 mod options;
 mod progress;
-mod run;
+mod restore;
+mod thread;
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc;
 use std::time::Duration;
 
-use kvstore_client::{self as client, AsyncClient, Client, Credential, CredentialFiles, Rejection};
+use kvstore_client::unstable::{LocalNode, with_local_node};
+use kvstore_client::{self as client, AsyncClient, Client, Credential, Rejection};
 use kvstore_core::types::NodeId;
+use kvstore_net::is_exhausted;
 
+#[cfg(feature = "certificates")]
+pub use self::certificates::{CertificateError, CertificateRequest};
 pub use self::error::{NodeError, NodeErrorKind};
-pub use self::options::{NodeOptions, NodeTls};
-use self::progress::{Progress, block_on};
-use crate::server::config::ServerConfig;
-use crate::server::{Control, Ending, Stop};
+pub use self::options::NodeOptions;
+use self::progress::block_on;
+pub use self::restore::{Restore, Restored};
+pub use self::thread::NodeThread;
+use crate::server::config::{NodeTls, ServerConfig};
+use crate::server::{Ending, NodeState, Stop};
+
+/// How long a node that stops waits for its clients to revoke the leases that they have dropped.
+const REVOCATION_WAIT: Duration = Duration::from_secs(1);
 
 /// A node that runs on threads of this process. It is the same node as the program `kvstore`, so
 /// both can be members of one cluster, and a data directory can move between them.
@@ -39,8 +52,8 @@ use crate::server::{Control, Ending, Stop};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// Use `kv_client` with the node's [address](Self::address) to take a backup, change the members or
-/// manage users.
+/// Its [client](Self::client) takes backups and changes the members. [`Restore`] creates a new
+/// cluster from a backup, and [`state`](Self::state) says what the node needs.
 ///
 /// # Access
 ///
@@ -66,31 +79,22 @@ use crate::server::{Control, Ending, Stop};
 /// ends the whole process, and so does a panic with `panic = "abort"`.
 ///
 /// A node whose data directory is deleted or moved does not end, because its memory may hold the last
-/// copy of the data. It stops serving, which [`wait_until_serving`](Self::wait_until_serving) reports.
+/// copy of the data. It stops serving, which its [`state`](Self::state) reports.
 ///
 /// Dropping the handle stops the node in the same way, without a leadership transfer. It blocks
 /// until the node's threads have ended, for at most the
-/// [shutdown timeout](NodeOptions::with_shutdown_timeout).
+/// [shutdown timeout](NodeOptions::with_shutdown_timeout). Before that, it waits up to a second
+/// until the node's own clients have released the locks and leases that were dropped. So drop those
+/// first, as Rust does if they are declared after the node.
 #[must_use = "dropping the handle stops the node"]
 pub struct EmbeddedNode {
     id: NodeId,
     /// The node's own address, followed by those of its peers.
     endpoints: Vec<String>,
     /// The files with which the node's clients connect, if it uses TLS.
-    tls: Option<CredentialFiles>,
+    tls: Option<NodeTls>,
+    local: LocalNode,
     thread: NodeThread,
-}
-
-/// The thread of a node's event loop. Dropping it stops the node.
-struct NodeThread {
-    control: Control,
-    progress: Arc<Progress>,
-    /// `None` once a caller has waited for the thread, whether or not it has ended.
-    handle: Option<JoinHandle<()>>,
-    /// The thread that enforces the timeout of a shutdown for which no caller blocks.
-    timer: OnceLock<Option<JoinHandle<()>>>,
-    /// `None` if the process exits after the node, so that only the event loop must end.
-    shutdown_timeout: Option<Duration>,
 }
 
 impl EmbeddedNode {
@@ -103,7 +107,11 @@ impl EmbeddedNode {
     /// use or unusable. [`NodeError::kind`] says which. Nothing keeps running after an error.
     pub fn start(options: NodeOptions) -> Result<Self, NodeError> {
         let shutdown_timeout = options.shutdown_timeout;
-        Self::from_config(options.into_config()?, Some(shutdown_timeout))
+        let config = options.into_config()?;
+        if config.is_exposed() {
+            log::warn!("any client that can reach {} may read and write everything", config.listen);
+        }
+        Self::from_config(config, Some(shutdown_timeout))
     }
 
     /// Starts a node like [`start`](Self::start), from the flags of the program `kvstore`. This is
@@ -113,21 +121,19 @@ impl EmbeddedNode {
         config: ServerConfig,
         shutdown_timeout: Option<Duration>,
     ) -> Result<Self, NodeError> {
-        let (id, control) = (config.node, config.control.clone());
+        let (id, tls) = (config.node, config.tls.clone());
         let peers = Vec::from_iter(config.peers.iter().map(|peer| peer.address.clone()));
-        let tls = config.tls.cert_file.clone().map(|cert| CredentialFiles {
-            ca: config.tls.trusted_ca_file.clone(),
-            cert: Some(cert),
-            key: config.tls.key_file.clone(),
-            crl: config.tls.client_crl_file.clone(),
-        });
-        let progress = Arc::<Progress>::default();
-        let handle = Some(run::spawn(config, Arc::clone(&progress), shutdown_timeout)?);
-        let thread =
-            NodeThread { control, progress, handle, timer: OnceLock::new(), shutdown_timeout };
-        let started = block_on(thread.progress.started(), Duration::MAX);
-        let address = started.expect("the wait has no time limit")?;
-        Ok(Self { id, endpoints: [vec![address], peers].concat(), tls, thread })
+        let (sender, addresses) = mpsc::channel();
+        let thread = NodeThread::spawn(config, shutdown_timeout, move |config, directory_lock| {
+            let (server, advertised, listener) = open::open(config, directory_lock)?;
+            _ = sender.send((advertised, listener));
+            Ok(server)
+        })?;
+        block_on(thread.progress.started(), Duration::MAX).expect("the wait has no time limit")?;
+        let (advertised, listener) =
+            addresses.recv().expect("a node that has started has sent them");
+        let local = LocalNode::new(advertised.clone(), listener);
+        Ok(Self { id, endpoints: [vec![advertised], peers].concat(), tls, local, thread })
     }
 
     /// Returns the node's id.
@@ -166,9 +172,40 @@ impl EmbeddedNode {
     /// # Errors
     /// Fails with [`Rejection::Invalid`] if the files for TLS can no longer be read.
     pub fn client_options(&self) -> Result<client::Options, client::Error> {
-        let credential = self.tls.as_ref().map(Credential::read).transpose();
-        let credential = credential.map_err(|error| Rejection::Invalid.error(error.to_string()))?;
-        Ok(client::Options::new(&self.endpoints).with_tls(credential))
+        let credential = self.tls.as_ref().map(|tls| Credential::read(&tls.files)).transpose();
+        let credential =
+            credential.map_err(|error| match error.os_error().filter(is_exhausted) {
+                Some(cause) => client::Error::out_of_resources("read the files for TLS", &cause),
+                None => Rejection::Invalid.error(error.to_string()),
+            })?;
+        let options = client::Options::new(&self.endpoints).with_tls(credential);
+        Ok(with_local_node(options, self.local.clone()))
+    }
+
+    /// Returns what the node knew about itself at the end of its latest turn. This never waits, and
+    /// needs neither the network nor a leader, so it suits a health check.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use kvstore::{Condition, EmbeddedNode, NodeOptions};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let node = EmbeddedNode::start(NodeOptions::new(directory.path()))?;
+    /// node.wait_until_serving(Duration::from_secs(60))?;
+    /// assert_eq!(node.state().condition, Condition::Serving);
+    /// assert_eq!(node.state().leader, Some(node.id()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn state(&self) -> NodeState {
+        self.thread.progress.state()
+    }
+
+    /// Returns the node's metrics in Prometheus's text format, as they were at most a second ago. This
+    /// never waits. The text is empty before the node's first turn, after its end, and while it is
+    /// [stuck](crate::Condition::Stuck).
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        self.thread.progress.metrics()
     }
 
     /// Waits until the node serves: it is in a cluster, knows the leader and has caught up. A
@@ -179,21 +216,18 @@ impl EmbeddedNode {
     /// If the node ends first, returns its failure, or else [`NodeErrorKind::Stopped`] or
     /// [`NodeErrorKind::Removed`].
     pub async fn serving(&self) -> Result<(), NodeError> {
-        self.thread.progress.serving(&self.thread.control).await
+        self.thread.progress.serving().await
     }
 
     /// Blocks until the node [serves](Self::serving), for at most `timeout`.
     ///
     /// # Errors
-    /// Fails like `serving`, or with [`NodeErrorKind::TimedOut`]. The node then keeps running.
+    /// Fails like `serving`, or with [`NodeErrorKind::TimedOut`] and a text that describes the
+    /// node's [state](Self::state). The node then keeps running.
     pub fn wait_until_serving(&self, timeout: Duration) -> Result<(), NodeError> {
         block_on(self.serving(), timeout).unwrap_or_else(|| {
-            let message = format!(
-                "node {} does not serve after {timeout:?} ({}): see its log. A new cluster needs all \
-                 its nodes, and an existing one a majority",
-                self.id,
-                self.thread.control.not_ready_reason().unwrap_or("busy")
-            );
+            let message =
+                format!("node {} does not serve after {timeout:?}: {}", self.id, self.state());
             Err(NodeError::new(NodeErrorKind::TimedOut, message))
         })
     }
@@ -208,7 +242,7 @@ impl EmbeddedNode {
     /// [shutdown timeout](NodeOptions::with_shutdown_timeout). In either case, the directory stays
     /// locked for as long as a thread hangs.
     pub async fn ended(&self) -> Result<Ending, NodeError> {
-        self.thread.progress.ended().await
+        self.thread.ended().await
     }
 
     /// Blocks until the node has [ended](Self::ended).
@@ -216,21 +250,13 @@ impl EmbeddedNode {
     /// # Errors
     /// Fails like `ended`.
     pub fn wait_until_ended(&self) -> Result<Ending, NodeError> {
-        block_on(self.ended(), Duration::MAX).expect("the wait has no time limit")
+        self.thread.wait_until_ended()
     }
 
     /// Starts a [shutdown](Self::shutdown) without blocking. Async code then awaits
     /// [`ended`](Self::ended).
     pub fn begin_shutdown(&self) {
-        let NodeThread { control, progress, timer, shutdown_timeout, .. } = &self.thread;
-        control.stop(Stop::Gracefully);
-        timer.get_or_init(|| {
-            let (timeout, control, progress) =
-                ((*shutdown_timeout)?, control.clone(), Arc::clone(progress));
-            let builder = thread::Builder::new().name(format!("kv{}-shutdown", self.id));
-            // Without this thread, the shutdown only lacks its time limit.
-            builder.spawn(move || _ = progress.release_within(timeout, &control)).ok()
-        });
+        self.thread.begin_shutdown(self.finish_revocations());
     }
 
     /// Transfers the leadership if this node has it, finishes the waiting requests, and stops the
@@ -242,30 +268,29 @@ impl EmbeddedNode {
     /// [shutdown timeout](NodeOptions::with_shutdown_timeout). The node then acknowledges nothing
     /// more, and its directory stays locked until that thread ends.
     pub fn shutdown(mut self) -> Result<Ending, NodeError> {
+        self.finish_revocations()();
         self.thread.stop(Stop::Gracefully)
     }
-}
 
-impl NodeThread {
-    /// Stops the node, and waits up to the shutdown timeout for all its threads.
-    fn stop(&mut self, reason: Stop) -> Result<Ending, NodeError> {
-        let handle = self.handle.take().expect("a node is stopped only once");
-        self.control.stop(reason);
-        let timeout = self.shutdown_timeout.unwrap_or(Duration::MAX);
-        if self.progress.release_within(timeout, &self.control) {
-            // The loop's thread has caught any panic of the node, so there is none to pass on.
-            self.timer.take().flatten().into_iter().chain([handle]).for_each(|it| _ = it.join());
-        }
-        self.progress.result().expect("the node is released or overdue")
+    /// Returns a function that waits for the revocations of this node's clients, unless they cannot
+    /// succeed. Their locks would otherwise stay held for a whole TTL after the process has exited.
+    fn finish_revocations(&self) -> impl FnOnce() + Send + use<> {
+        let can_succeed = self.state().leader.is_some() && !std::thread::panicking();
+        let local = can_succeed.then(|| self.local.clone());
+        move || local.into_iter().for_each(|local| local.wait_for_revocations(REVOCATION_WAIT))
+    }
+
+    /// Stops the node as if its process had been killed, and waits for its threads. This is not part
+    /// of the stable API.
+    #[doc(hidden)]
+    pub fn kill(mut self) -> Result<Ending, NodeError> {
+        self.thread.stop(Stop::Immediately)
     }
 }
 
-impl Drop for NodeThread {
+impl Drop for EmbeddedNode {
     fn drop(&mut self) {
-        if self.handle.is_some() {
-            // The node logs its own failures, and a destructor has no caller to return one to.
-            _ = self.stop(Stop::Immediately);
-        }
+        self.finish_revocations()();
     }
 }
 

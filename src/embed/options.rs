@@ -1,19 +1,18 @@
 //! The settings of an embedded node.
-//!
-//! They become the flags of the program `kvstore`, so that both are checked by the same rules.
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{self, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use kvstore_cli::ListenFlags;
-use kvstore_core::time::millis;
-use kvstore_core::types::ClusterId;
+use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::address;
 
+use super::advice::describe_config;
 use super::error::{NodeError, NodeErrorKind};
-use crate::server::config::{DEFAULT_HOST, Flags, ServerConfig, Tenancy};
+use crate::replica::UserOptions;
+use crate::server::config::{ConfigError, DEFAULT_HOST, NodeTls, ServerConfig, Tenancy, Timing};
+use crate::server::peers::PeerEntry;
+use crate::server::{PasswordError, read_root_hash};
 
 const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 /// The smallest accepted budget. A smaller number is almost certainly in the wrong unit.
@@ -21,22 +20,6 @@ const MIN_MEMORY_BYTES: u64 = 16 << 20;
 /// With this many clients, three nodes fit into the usual limit of 1,024 open files.
 const DEFAULT_MAX_CONNECTIONS: usize = 128;
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The flags that the checks of [`ServerConfig`] name, and what an embedding program calls them. A
-/// phrase comes before the flags in it.
-const NAMES_OF_FLAGS: [(&str, &str); 11] = [
-    ("--root-password-file", "the root password's file"),
-    ("--cert-file, --key-file and --trusted-ca-file", "`with_tls`"),
-    ("--cert-file", "`with_tls`"),
-    ("--insecure", "`with_insecure`"),
-    ("--advertise HOST:PORT", "`with_members`"),
-    ("--advertise", "the advertised address"),
-    ("--host", "the host"),
-    ("--peers", "the list of members"),
-    ("--id", "id"),
-    ("--heartbeat-ms", "heartbeat interval (ms)"),
-    ("--election-ms", "election timeout (ms)"),
-];
 
 /// The settings for [`EmbeddedNode::start`](super::EmbeddedNode::start), which also checks them.
 ///
@@ -54,44 +37,20 @@ const NAMES_OF_FLAGS: [(&str, &str); 11] = [
 /// A new cluster forms once **all** its members have started. From then on, a majority is enough.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// The settings that need no further translation. The id and the port are set at the start.
-    flags: Flags,
+    id: u64,
+    directory: PathBuf,
     members: Option<Vec<(u64, String)>>,
     listen_address: Option<String>,
+    join: bool,
+    timing: Timing,
+    tls: Option<NodeTls>,
+    root_password_file: Option<PathBuf>,
+    resets_root: bool,
+    insecure: bool,
     new_cluster: Option<ClusterId>,
     memory_bytes: u64,
     max_connections: usize,
     pub(super) shutdown_timeout: Duration,
-}
-
-/// The files with which a node uses TLS, for both clients and other nodes. `kvstore certs` creates
-/// them. The node reads them again every two seconds, so they can be renewed while it runs.
-#[derive(Clone, Debug)]
-pub struct NodeTls(ListenFlags);
-
-impl NodeTls {
-    /// Creates the settings from three PEM files. The node presents the certificate `cert` with its
-    /// private `key`, and requires a certificate from one of the CAs in `ca` from every caller.
-    pub fn new(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        Self(ListenFlags {
-            trusted_ca_file: Some(ca.into()),
-            cert_file: Some(cert.into()),
-            key_file: Some(key.into()),
-            ..ListenFlags::default()
-        })
-    }
-
-    /// Takes the common name in a client's certificate as its user name, like `--client-cert-auth`.
-    #[must_use]
-    pub fn with_users_from_certificates(self) -> Self {
-        Self(ListenFlags { client_cert_auth: Some(true), ..self.0 })
-    }
-
-    /// Rejects the certificates in the revocation list at `path`, in PEM or DER format.
-    #[must_use]
-    pub fn with_revocation_list(self, path: impl Into<PathBuf>) -> Self {
-        Self(ListenFlags { client_crl_file: Some(path.into()), ..self.0 })
-    }
 }
 
 impl NodeOptions {
@@ -103,9 +62,16 @@ impl NodeOptions {
     /// add some later, restart it [with a fixed address](Self::with_members).
     pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self {
-            flags: Flags { data_dir: Some(directory.into()), ..Flags::new(1, 0) },
+            id: 1,
+            directory: directory.into(),
             members: None,
             listen_address: None,
+            join: false,
+            timing: Timing::default(),
+            tls: None,
+            root_password_file: None,
+            resets_root: false,
+            insecure: false,
             new_cluster: None,
             memory_bytes: DEFAULT_MEMORY_BYTES,
             max_connections: DEFAULT_MAX_CONNECTIONS,
@@ -121,13 +87,12 @@ impl NodeOptions {
     /// them.
     #[must_use]
     pub fn with_members<A: ToString>(
-        mut self,
+        self,
         id: u64,
         members: impl IntoIterator<Item = (u64, A)>,
     ) -> Self {
         let members = members.into_iter().map(|(id, address)| (id, address.to_string()));
-        self.flags.id = id;
-        Self { members: Some(members.collect()), ..self }
+        Self { id, members: Some(members.collect()), ..self }
     }
 
     /// Listens on `address` (`HOST:PORT`) instead of this node's address in the
@@ -138,48 +103,53 @@ impl NodeOptions {
         Self { listen_address: Some(address.to_string()), ..self }
     }
 
-    /// Never bootstraps a new cluster, even if the directory is empty, like `--join`. A new member
-    /// needs it after `kv_client member add`. Set it on every node once the cluster exists.
+    /// Never bootstraps a new cluster, even if the directory is empty. A node that is
+    /// [added](crate::client::MemberChange::add) or replaced needs it. Set it on every node once the
+    /// cluster exists.
     #[must_use]
-    pub fn with_join(mut self) -> Self {
-        self.flags.join = true;
-        self
+    pub fn with_join(self) -> Self {
+        Self { join: true, ..self }
     }
 
     /// Sets the interval between heartbeats, and the range of the randomized election timeout, in
     /// whole milliseconds. The defaults are 30 ms and 150 to 250 ms. Three heartbeats must fit into
     /// the shortest timeout. Give all members the same values.
     #[must_use]
-    pub fn with_timing(mut self, heartbeat: Duration, election: Range<Duration>) -> Self {
-        self.flags.heartbeat_ms = millis(heartbeat);
-        self.flags.election_ms = format!("{}-{}", millis(election.start), millis(election.end));
-        self
+    pub fn with_timing(self, heartbeat: Duration, election: Range<Duration>) -> Self {
+        let whole = |duration| Duration::from_millis(kvstore_core::time::millis(duration));
+        let [heartbeat, election_min, election_max] =
+            [heartbeat, election.start, election.end].map(whole);
+        Self { timing: Timing { heartbeat, election_min, election_max }, ..self }
     }
 
     /// Requires TLS and a certificate from clients and other nodes. The node's certificate must be
     /// valid for the host in its address, which is `127.0.0.1` for a lone node.
     #[must_use]
-    pub fn with_tls(mut self, NodeTls(files): NodeTls) -> Self {
-        self.flags.tls = files;
-        self
+    pub fn with_tls(self, tls: NodeTls) -> Self {
+        Self { tls: Some(tls), ..self }
     }
 
-    /// Turns authentication on in a cluster that has never had users, like `--root-password-file`.
-    /// The file at `path` has the password of the user `root`. Give it to every node of a new
-    /// cluster, and add a user to the [client's options](super::EmbeddedNode::client_options).
+    /// Turns authentication on in a cluster that has never had users. The file at `path` has the
+    /// password of the user `root`. Give it to every node of a new cluster, and
+    /// add a user to the [client's options](super::EmbeddedNode::client_options).
     #[must_use]
-    pub fn with_root_password_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.flags.users.root_password_file = Some(path.into());
-        self
+    pub fn with_root_password_file(self, path: impl Into<PathBuf>) -> Self {
+        Self { root_password_file: Some(path.into()), ..self }
     }
 
-    /// Allows plain text from other Unix accounts, and on an address other than loopback, like
-    /// `--insecure`. Unless authentication is on, any client that can reach the port then has full
-    /// access. It cannot be combined with TLS.
+    /// Sets the [root password](Self::with_root_password_file) and turns authentication on even if
+    /// the cluster has had users. Use it for one start of one node.
     #[must_use]
-    pub fn with_insecure(mut self) -> Self {
-        self.flags.insecure = true;
-        self
+    pub fn with_root_password_reset(self) -> Self {
+        Self { resets_root: true, ..self }
+    }
+
+    /// Allows plain text from other Unix accounts, and on an address other than loopback. Unless
+    /// authentication is on, any client that can reach the port then has full access. It cannot be
+    /// combined with TLS.
+    #[must_use]
+    pub fn with_insecure(self) -> Self {
+        Self { insecure: true, ..self }
     }
 
     /// Sets the memory from which the node derives its quota and the sizes of its buffers, in bytes.
@@ -216,85 +186,106 @@ impl NodeOptions {
         Self { shutdown_timeout, ..self }
     }
 
-    /// Sets [`ServerConfig::new_cluster`], for a caller that has just created the directories and
-    /// reserved the ports of all members, and has so ruled out that their cluster exists. This is not
+    /// Sets the directory. With `new_cluster`, skips the wait for an existing cluster, which a caller
+    /// has ruled out by creating the directories and reserving the ports of all members. This is not
     /// part of the stable API, because a program that always set it could form a second cluster.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_new_cluster(self, id: ClusterId) -> Self {
-        Self { new_cluster: Some(id), ..self }
+    pub fn for_test_cluster(self, directory: PathBuf, new_cluster: Option<ClusterId>) -> Self {
+        Self { directory, new_cluster, ..self }
     }
 
     /// Checks the options, and returns the node's configuration.
     pub(super) fn into_config(self) -> Result<ServerConfig, NodeError> {
-        let config = self.check().map_err(|error| {
-            let rename = |text: String, (flag, name): &(&str, &str)| text.replace(flag, name);
-            let message = NAMES_OF_FLAGS.iter().fold(error.to_string(), rename);
-            NodeError::new(NodeErrorKind::InvalidOptions, message)
+        let Self { id, memory_bytes, max_connections, .. } = self;
+        require(memory_bytes >= MIN_MEMORY_BYTES, || {
+            format!(
+                "invalid memory budget of {memory_bytes} bytes: it must be at least {MIN_MEMORY_BYTES}"
+            )
         })?;
-        if config.is_exposed() {
-            log::warn!("any client that can reach {} may read and write everything", config.listen);
+        require(max_connections > 0, || {
+            "`with_max_connections` must allow at least 1 connection".into()
+        })?;
+        let (advertise, peers) = self.addresses()?;
+        let listen =
+            self.listen_address.as_deref().map(canonical).transpose()?.or(advertise.clone());
+        require(!self.join || listen.is_some(), || {
+            "`with_join` needs `with_members`, so that the nodes can find each other".into()
+        })?;
+        let takes_free_port = listen.is_none();
+        let listen = listen.unwrap_or_else(|| format!("{DEFAULT_HOST}:0"));
+        let users = self.users()?;
+        // The node uses its paths for as long as it runs, and its host may change its working
+        // directory.
+        let invalid_path = |error| invalid(format!("invalid path: {error}"));
+        let directory = path::absolute(&self.directory).map_err(invalid_path)?;
+        let mut config = ServerConfig {
+            advertise: advertise.unwrap_or_else(|| listen.clone()),
+            takes_free_port,
+            join: self.join,
+            timing: self.timing,
+            users,
+            tenancy: Tenancy::Embedded { max_connections },
+            tls: self.tls.map(NodeTls::into_absolute).transpose().map_err(invalid_path)?,
+            insecure: self.insecure,
+            new_cluster: self.new_cluster,
+            ..ServerConfig::new(NodeId(id), listen, directory, memory_bytes)
+        };
+        let checked = config.check().and_then(|()| config.set_peers(peers));
+        match checked.err().or(config.outdated.take()) {
+            Some(error) => Err(invalid(describe_config(&error))),
+            None => Ok(config),
         }
-        Ok(config)
     }
 
-    fn check(self) -> Result<ServerConfig> {
-        let Self { mut flags, members, listen_address, memory_bytes, max_connections, .. } = self;
-        ensure!(
-            memory_bytes >= MIN_MEMORY_BYTES,
-            "invalid memory budget of {memory_bytes} bytes: it must be at least {MIN_MEMORY_BYTES}"
-        );
-        ensure!(max_connections > 0, "`with_max_connections` must allow at least 1 connection");
-        // The node uses these paths for as long as it runs, and its host may change its working
-        // directory.
-        let ListenFlags { trusted_ca_file, cert_file, key_file, client_crl_file, .. } =
-            &mut flags.tls;
-        let paths = [&mut flags.data_dir, trusted_ca_file, cert_file, key_file, client_crl_file];
-        for path in paths.into_iter().flatten() {
-            *path =
-                std::path::absolute(&*path).with_context(|| format!("invalid path {path:?}"))?;
+    /// Returns this node's address in the list of members, if there is a list, and the other members.
+    fn addresses(&self) -> Result<(Option<String>, Vec<PeerEntry>), NodeError> {
+        let Some(members) = &self.members else { return Ok((None, Vec::new())) };
+        let mut peers = Vec::new();
+        for (id, address) in members {
+            require(*id > 0, || describe_config(&ConfigError::ZeroId))?;
+            peers.push(PeerEntry { node: Some(NodeId(*id)), address: canonical(address)? });
         }
-        if let Some(members) = members {
-            let (own, others): (Vec<_>, Vec<_>) =
-                members.into_iter().partition(|(id, _)| *id == flags.id);
-            let [(_, own_address)] = &own[..] else {
-                anyhow::bail!(
-                    "the list of members must contain this node's id {} exactly once",
-                    flags.id
-                );
-            };
-            flags.advertise = Some(own_address.clone());
-            others.iter().try_for_each(|(_, address)| split(address).map(drop))?;
-            let others = Vec::from_iter(others.iter().map(|(id, at)| format!("{id}={at}")));
-            flags.peers = (!others.is_empty()).then(|| others.join(","));
-        }
-        let fixed_address = listen_address.or(flags.advertise.clone());
-        // The checks of the flags reject port 0, so a free port is asked for after them.
-        (flags.host, flags.port) = split(fixed_address.as_deref().unwrap_or("127.0.0.1:1"))?;
-        ensure!(
-            !flags.join || fixed_address.is_some(),
-            "`with_join` needs `with_members`, so that the nodes can find each other"
-        );
-        let mut config = ServerConfig::check(flags, memory_bytes)?;
-        ensure!(config.outdated.is_none(), "two members have the address {}", config.advertise);
-        config.new_cluster = self.new_cluster;
-        config.tenancy = Tenancy::Embedded { max_connections };
-        if fixed_address.is_none() {
-            config.listen = format!("{DEFAULT_HOST}:0");
-            config.takes_free_port = true;
-        }
-        Ok(config)
+        let mut local = Vec::from_iter(peers.extract_if(.., |it| it.node == Some(NodeId(self.id))));
+        require(local.len() == 1, || {
+            format!("the list of members must contain this node's id {} exactly once", self.id)
+        })?;
+        Ok((local.pop().map(|local| local.address), peers))
+    }
+
+    fn users(&self) -> Result<UserOptions, NodeError> {
+        let defaults = UserOptions::default();
+        let read = |file: &PathBuf| {
+            read_root_hash(file, defaults.bcrypt_cost).map_err(|error| match error {
+                PasswordError::Unreadable(cause) => invalid(format!(
+                    "cannot read the root password's file {}: {cause}",
+                    file.display()
+                )),
+                PasswordError::Length => invalid(error.to_string()),
+            })
+        };
+        let root_hash = self.root_password_file.as_ref().map(read).transpose()?;
+        require(root_hash.is_some() || !self.resets_root, || {
+            "`with_root_password_reset` needs `with_root_password_file`".into()
+        })?;
+        Ok(UserOptions { root_hash, resets_root: self.resets_root, ..defaults })
     }
 }
 
-/// Returns the host and the port of a `HOST:PORT`.
-fn split(text: &str) -> Result<(String, u16)> {
-    let parts = address::parse(text, "").and_then(|canonical| {
-        let (host, port) = canonical.rsplit_once(':')?;
-        Some((host.to_owned(), port.parse().ok()?))
-    });
-    let text = address::hide_passwords(text);
-    parts.with_context(|| format!("invalid address {text:?}: give HOST:PORT, with a port above 0"))
+fn invalid(message: String) -> NodeError {
+    NodeError::new(NodeErrorKind::InvalidOptions, message)
+}
+
+fn require(is_valid: bool, message: impl FnOnce() -> String) -> Result<(), NodeError> {
+    if is_valid { Ok(()) } else { Err(invalid(message())) }
+}
+
+/// Returns the canonical form of a `HOST:PORT`.
+fn canonical(text: &str) -> Result<String, NodeError> {
+    address::parse(text, "").ok_or_else(|| {
+        let text = address::hide_passwords(text);
+        invalid(format!("invalid address {text:?}: give HOST:PORT, with a port above 0"))
+    })
 }
 
 #[cfg(test)]
@@ -326,7 +317,7 @@ mod tests {
         for (options, expected) in [
             (lone().with_members(1, [(1, "10.0.0.1:9001")]), "allow it with `with_insecure`"),
             (lone().with_insecure().with_tls(tls()), "`with_insecure` cannot be used"),
-            (lone().with_listen_address("0.0.0.0:9001").with_insecure(), "add `with_members`"),
+            (lone().with_listen_address("0.0.0.0:9001").with_insecure(), "give `with_members`"),
             (lone().with_members(1, [(1, "0.0.0.0:9001")]).with_insecure(), "is a wildcard"),
             (lone().with_members(0, [(0, "127.0.0.1:1")]), "node ids start at 1"),
             (lone().with_members(3, [(1, "127.0.0.1:1")]), "this node's id 3 exactly once"),
@@ -335,7 +326,7 @@ mod tests {
             (lone().with_listen_address("127.0.0.1:0"), "a port above 0"),
             (lone().with_join(), "`with_join` needs"),
             (lone().with_timing(ms(100), ms(150)..ms(250)), "3 heartbeats must fit"),
-            (lone().with_timing(ms(10), ms(250)..ms(250)), "MIN must be below MAX"),
+            (lone().with_timing(ms(10), ms(250)..ms(250)), "must not be empty"),
             (lone().with_memory_budget(256), "at least 16777216"),
             (lone().with_max_connections(0), "at least 1"),
         ] {

@@ -10,29 +10,86 @@ use kvstore_core::time::{Clock, Instant};
 use slab::Slab;
 
 use super::error::{NodeError, NodeErrorKind};
-use crate::server::{Control, Ending, Stop};
+use crate::server::{Condition, Control, Ending, Monitor, NodeState, Stop};
+
+/// The event loop counts as stuck if it has sent no metrics for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
 
 /// What a node's thread has reported, and the wakers of the futures that wait for it.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Progress(Mutex<(Reports, Slab<Option<Waker>>)>);
 
-/// Invariant: a field that has been set never changes, and `serving_count` only rises.
-#[derive(Default)]
+/// Invariant: `has_started`, `result` and `is_released` never change once they are set.
+#[derive(Debug, Default)]
 struct Reports {
-    /// The node's address, once it has loaded its data.
-    address: Option<String>,
-    /// How often the node has confirmed that it serves.
-    serving_count: u64,
+    /// Whether the node has loaded its data.
+    has_started: bool,
+    state: Option<NodeState>,
+    /// The latest metrics, and a clock that started when they arrived.
+    metrics: Option<(String, Clock)>,
     /// How the node has ended. It is set when the threads have ended, or are overdue.
     result: Option<Result<Ending, NodeError>>,
     /// Whether the background threads have ended, and the data directory is unlocked.
     is_released: bool,
 }
 
+impl Reports {
+    fn is_stuck(&self) -> bool {
+        self.metrics.as_ref().is_some_and(|(_, age)| age.now() >= Instant::ZERO + STUCK_AFTER)
+    }
+
+    fn state(&self) -> NodeState {
+        match &self.state {
+            _ if self.result.is_some() => NodeState::without_loop(Condition::Stopped),
+            _ if self.is_stuck() => NodeState::without_loop(Condition::Stuck),
+            Some(state) => state.clone(),
+            None => NodeState::without_loop(Condition::Starting),
+        }
+    }
+}
+
+impl Monitor for Progress {
+    fn on_state(&self, state: &NodeState) {
+        let before = self.lock().0.state.replace(state.clone());
+        // The state changes with every write, but the futures wait only until the node serves.
+        if state.is_serving && !before.is_some_and(|before| before.is_serving) {
+            self.report(|_| {});
+        }
+    }
+
+    fn on_metrics(&self, text: String) {
+        // This also wakes a future that began to wait while the loop was stuck.
+        self.report(|reports| reports.metrics = Some((text, Clock::start())));
+    }
+}
+
 impl Progress {
-    /// Reports that the node has loaded its data, and listens at `address`.
-    pub(super) fn start(&self, address: String) {
-        self.report(|reports| reports.address = Some(address));
+    /// Reports that the node has loaded its data.
+    pub(super) fn start(&self) {
+        self.report(|reports| reports.has_started = true);
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.lock().0.has_started
+    }
+
+    pub(super) fn state(&self) -> NodeState {
+        self.lock().0.state()
+    }
+
+    pub(super) fn metrics(&self) -> String {
+        let reports = &self.lock().0;
+        let is_running = reports.result.is_none() && !reports.is_stuck();
+        let latest = reports.metrics.as_ref().filter(|_| is_running);
+        latest.map(|(text, _)| text.clone()).unwrap_or_default()
+    }
+
+    /// Withdraws the reports of the event loop, which will make no further ones.
+    pub(super) fn on_loop_ended(&self) {
+        self.report(|reports| {
+            reports.state = Some(NodeState::without_loop(Condition::Stopped));
+            reports.metrics = None;
+        });
     }
 
     /// Reports how the node has ended, unless that is known already.
@@ -75,19 +132,17 @@ impl Progress {
         self.lock().0.result.clone()
     }
 
-    /// Returns the node's address, or the error that has ended its start.
-    pub(super) async fn started(&self) -> Result<String, NodeError> {
+    /// Waits until the node has loaded its data, or returns the error that has ended its start.
+    pub(super) async fn started(&self) -> Result<(), NodeError> {
         let failure = |reports: &Reports| reports.result.clone()?.err();
-        self.wait(|reports| reports.address.clone().map(Ok).or_else(|| failure(reports).map(Err)))
-            .await
+        self.wait(|reports| {
+            reports.has_started.then_some(Ok(())).or_else(|| failure(reports).map(Err))
+        })
+        .await
     }
 
-    /// Asks the node of `control` to confirm that it serves, and waits for that or for its end.
-    pub(super) async fn serving(self: &Arc<Self>, control: &Control) -> Result<(), NodeError> {
-        let earlier_count = self.lock().0.serving_count;
-        let progress = Arc::clone(self);
-        let confirm = move || progress.report(|reports| reports.serving_count += 1);
-        control.notify_when_serving(Arc::new(confirm));
+    /// Waits until the node serves, or has ended.
+    pub(super) async fn serving(&self) -> Result<(), NodeError> {
         self.wait(|reports| match &reports.result {
             Some(Ok(Ending::Stopped)) => {
                 Some(Err(NodeError::new(NodeErrorKind::Stopped, "the node has been shut down")))
@@ -97,7 +152,7 @@ impl Progress {
                 "the node was removed from its cluster",
             ))),
             Some(Err(error)) => Some(Err(error.clone())),
-            None => (reports.serving_count > earlier_count).then_some(Ok(())),
+            None => reports.state().is_serving.then_some(Ok(())),
         })
         .await
     }
@@ -152,5 +207,23 @@ pub(super) fn block_on<T>(future: impl Future<Output = T>, timeout: Duration) ->
             return Some(output);
         }
         thread::park_timeout(timeout.checked_sub(clock.now().since(Instant::ZERO))?);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_whose_loop_has_ended_reports_neither_service_nor_metrics() {
+        let progress = Progress::default();
+        let serving = NodeState { is_serving: true, ..NodeState::without_loop(Condition::Serving) };
+        progress.on_state(&serving);
+        progress.on_metrics("kvstore_is_leader 1\n".to_owned());
+        assert!(progress.state().is_serving && !progress.metrics().is_empty());
+        progress.on_loop_ended();
+        assert_eq!(progress.state(), NodeState::without_loop(Condition::Stopped));
+        assert_eq!(progress.metrics(), "");
+        assert!(block_on(progress.serving(), Duration::ZERO).is_none());
     }
 }

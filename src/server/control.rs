@@ -1,4 +1,4 @@
-//! Lets other threads stop a node, and wait until it serves.
+//! Lets other threads stop a node.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,10 +33,6 @@ struct Requests {
     /// Wakes the event loop, while that exists.
     wake: Option<Wake>,
     stop: Option<Stop>,
-    /// The function to call after the next turn that leaves the node serving.
-    on_serving: Option<Wake>,
-    /// Why the node did not serve after the latest turn during which `on_serving` was set.
-    not_ready_reason: Option<&'static str>,
 }
 
 impl Control {
@@ -58,12 +54,6 @@ impl Control {
         self.requests.stop(reason);
     }
 
-    /// Makes the event loop call `on_serving` once, as soon as `/readyz` would succeed. It replaces
-    /// the function of an earlier call.
-    pub(crate) fn notify_when_serving(&self, on_serving: Wake) {
-        self.requests.change(|requests| requests.on_serving = Some(on_serving));
-    }
-
     pub(super) fn set_wake(&self, wake: Option<Wake>) {
         self.requests.lock().wake = wake;
     }
@@ -71,38 +61,12 @@ impl Control {
     pub(crate) fn requested_stop(&self) -> Option<Stop> {
         self.requests.lock().stop.clone()
     }
-
-    /// Returns why the node has kept a caller of [`Self::notify_when_serving`] waiting, in the words
-    /// of `/readyz`.
-    pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
-        self.requests.lock().not_ready_reason
-    }
-
-    /// Notifies a thread that waits until the node serves. Calls `not_ready_reason` only if there is
-    /// one.
-    pub(super) fn report_serving(&self, not_ready_reason: impl FnOnce() -> Option<&'static str>) {
-        let mut requests = self.requests.lock();
-        if requests.on_serving.is_none() {
-            return;
-        }
-        requests.not_ready_reason = not_ready_reason();
-        if requests.not_ready_reason.is_none()
-            && let Some(on_serving) = requests.on_serving.take()
-        {
-            drop(requests);
-            on_serving();
-        }
-    }
 }
 
 impl SharedRequests {
     fn stop(&self, reason: Stop) {
-        self.change(|requests| requests.stop = requests.stop.take().max(Some(reason)));
-    }
-
-    fn change(&self, change: impl FnOnce(&mut Requests)) {
         let mut requests = self.lock();
-        change(&mut requests);
+        requests.stop = requests.stop.take().max(Some(reason));
         if let Some(wake) = &requests.wake {
             wake();
         }

@@ -29,7 +29,8 @@
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers, limits and encryption |
-//! | `control` | the requests of other threads to stop the node, or to learn when it serves |
+//! | `control` | the requests of other threads to stop the node |
+//! | `state` | what the node tells the program in which it runs |
 //! | `handle` | access to the node for a gateway in the same process |
 //! | `metrics` | counters, election steps, the duration and trace of turns, and the Prometheus text |
 //!
@@ -48,6 +49,7 @@ mod metrics;
 pub mod node;
 pub mod peers;
 mod startup;
+mod state;
 
 use std::io;
 
@@ -68,10 +70,9 @@ use self::node::Node;
 use self::startup::LoadingResponder;
 #[cfg(feature = "programs")]
 pub use self::startup::prepare_process;
+pub(crate) use self::startup::{PasswordError, read_root_hash};
 pub use self::startup::{Ports, RunError, StartError, config, take_ports, write_restored};
-
-/// The stack of a thread that runs a node, in bytes. It equals that of a main thread on Linux.
-pub const NODE_STACK_BYTES: usize = 8 << 20;
+pub use self::state::{Condition, Monitor, NodeState};
 
 /// The poll token with which background threads wake the event loop. No connection or listener uses
 /// this value.
@@ -162,7 +163,9 @@ impl Server {
         self.check_health(now, unix_time);
         self.start_look_ups(now);
         self.serve_handle(now);
-        self.control.report_serving(|| http::not_ready_reason(&self.node.replica, now));
+        if let Some(monitoring) = &mut self.housekeeping.monitoring {
+            monitoring.report(now, &self.node, self.is_leaving);
+        }
         self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
     }
@@ -179,6 +182,8 @@ impl Server {
             Ending::Removed
         } else if let Some(hint) = self.node.take_unfit() {
             return Err(RunError::Unfit(hint));
+        } else if self.node.replica.authorizer().is_root_missing() {
+            return Err(RunError::NoRoot);
         } else if let Some((_, error)) =
             self.displacement().filter(|_| self.node.bus.handle.is_none())
         {

@@ -9,7 +9,7 @@ use kvstore_protocol::hello::ClientHello;
 use kvstore_storage::{FileDisk, Storage, StorageOptions};
 use tempfile::TempDir;
 
-use super::config::{Flags, ServerConfig};
+use super::config::{ServerConfig, Timing};
 use super::*;
 use crate::replica::Transport;
 
@@ -20,15 +20,14 @@ const CLIENTS: usize = 1_100;
 /// address and directory.
 fn open() -> (Server, String, TempDir) {
     let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
-    let flags = |port| Flags {
-        heartbeat_ms: 1_000,
-        election_ms: "5000-6000".to_owned(),
-        slow_call_ms: 0,
-        unsafe_no_fsync: true,
-        ..Flags::new(1, port)
-    };
+    let [heartbeat, election_min, election_max] = [1, 5, 6].map(Duration::from_secs);
     let start = |port| {
-        let config = ServerConfig::check(flags(port), 8 << 30).unwrap();
+        let config = ServerConfig {
+            timing: Timing { heartbeat, election_min, election_max },
+            slow_call: Duration::ZERO,
+            fsync: false,
+            ..ServerConfig::new(NodeId(1), format!("127.0.0.1:{port}"), "unused".into(), 8 << 30)
+        };
         let ports = take_ports(&config).ok()?;
         let directory = TempDir::new().unwrap();
         let disk = FileDisk::open(directory.path()).unwrap();

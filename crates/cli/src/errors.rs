@@ -4,6 +4,7 @@
 //! names its program.
 
 use kvstore_client::{AuthError, Error, StoreError};
+use kvstore_protocol::client::{ADDRESS_ADVICE, FORCE_ADVICE};
 
 /// Returns the message of `error`, followed by the flags or commands that can fix it.
 pub fn with_hint(error: &Error) -> String {
@@ -28,6 +29,10 @@ fn hint(error: &Error) -> &'static str {
         // waiting for.
         Error::Rejected { is_empty_node: true, .. } => {
             "; run `kv_client status` to see what it is waiting for"
+        }
+        Error::Rejected { message, .. } if message.contains(FORCE_ADVICE) => " (add --force)",
+        Error::Rejected { message, .. } if message.contains(ADDRESS_ADVICE) => {
+            " (--address HOST:PORT)"
         }
         Error::DifferentClusters { .. } => " (see `kv_client status`)",
         Error::MembersMoved => {

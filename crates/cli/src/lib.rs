@@ -11,7 +11,9 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+#[cfg(feature = "programs")]
 mod endpoints;
+#[cfg(feature = "programs")]
 mod environment;
 mod errors;
 #[cfg(feature = "programs")]
@@ -19,24 +21,30 @@ mod generate;
 mod progress;
 pub mod status_json;
 mod text_file;
+#[cfg(feature = "programs")]
 mod tls;
+#[cfg(feature = "programs")]
+mod usage;
 pub mod warnings;
 
-use std::env;
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+#[cfg(feature = "programs")]
 pub use endpoints::{ENDPOINTS_VARIABLE, Nodes, find_nodes};
+#[cfg(feature = "programs")]
 pub use environment::{Invocation, VariableError, Variables};
 pub use errors::{chain_with_hint, with_hint};
 #[cfg(feature = "programs")]
 pub use generate::GenerateFlags;
-use kvstore_process::{stderr, stdout};
+use kvstore_process::stderr;
 pub use kvstore_protocol::address::{Scheme, hide_passwords};
 pub use progress::ProgressReporter;
 pub use text_file::read_text;
+#[cfg(feature = "programs")]
 pub use tls::{DialFlags, ListenFlags};
+#[cfg(feature = "programs")]
+pub use usage::{one_line, print_help};
 
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed,
 /// which would change the exit status.
@@ -51,11 +59,6 @@ pub fn ignore_broken_pipe(written: io::Result<()>) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => other,
     }
-}
-
-/// Prints the help or version text that clap has generated.
-pub fn print_help(asked: &clap::Error) -> io::Result<()> {
-    ignore_broken_pipe(asked.print().and_then(|()| stdout().flush()))
 }
 
 /// Writes a table with aligned columns two spaces apart, and a header line unless `heads` is empty.
@@ -86,50 +89,6 @@ pub fn write_table(
         writeln!(out, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
     }
     Ok(())
-}
-
-/// Formats a clap error as one line. Omits clap's usage text and help hint, because the caller
-/// prints its own. `list_options` are the program's options that take a list of addresses.
-pub fn one_line(error: &clap::Error, list_options: &[&str]) -> String {
-    if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        return "a subcommand is missing".to_owned(); // clap would print the whole help text
-    }
-    if let Some(line) = describe_split_list(error, list_options) {
-        return hide_passwords(&line);
-    }
-    let text = error.to_string();
-    let is_hint =
-        |line: &&str| line.starts_with("Usage:") || line.starts_with("For more information");
-    let lines = text.lines().map(str::trim).take_while(|line| !is_hint(line));
-    let words: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
-    let line = words.join(" ").replace(" tip: ", "; ");
-    hide_passwords(line.trim_start_matches("error: ").trim_end_matches('.'))
-}
-
-/// Returns the message for `error` if its unexpected argument is the rest of a list that the shell
-/// has split, as in `--port 9001, 9002` or `--peers 9002 9003`.
-fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<String> {
-    let context = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
-    let ContextValue::String(rest) = context.iter().find_map(|kind| error.get(*kind))? else {
-        return None;
-    };
-    let words = Vec::from_iter(env::args_os().map(|word| word.to_string_lossy().into_owned()));
-    let hint = (1..words.len()).filter(|at| words[*at] == *rest).find_map(|at| {
-        let before = words[at - 1].as_str();
-        if before.ends_with(',') {
-            return Some("remove the space after the comma".to_owned());
-        }
-        let (option, first) = match before.split_once('=') {
-            Some((option, first)) if option.starts_with("--") => (option, first),
-            _ => (words[at.checked_sub(2)?].as_str(), before),
-        };
-        // Every address ends with its port, unlike a misspelled subcommand.
-        let is_address =
-            rest.trim_end_matches([',', '/']).ends_with(|it: char| it.is_ascii_digit());
-        (is_address && list_options.contains(&option))
-            .then(|| format!("separate the items with commas, as in {option} {first},{rest}"))
-    })?;
-    Some(format!("unexpected argument '{rest}': {hint}"))
 }
 
 /// The list items in one command-line argument. The list `1,2 3` has the two parts `[1, 2]` and

@@ -39,7 +39,7 @@
 //! |---|---|
 //! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
 //! | read without a leader, possibly out of date | [`Client::with_consistency`] |
-//! | change one key by a function of its value | [`Client::update`] |
+//! | change one key by a function of its value | [`Client::update`], [`Client::try_update`] |
 //! | change several keys atomically | [`Client::txn`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
@@ -50,6 +50,15 @@
 //! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel.
 //! Dropping a [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or
 //! [`Lease::revoke`] to learn the result, above all before the process exits.
+//!
+//! # Operations
+//!
+//! | to | use |
+//! |---|---|
+//! | save all data in a file | [`Client::backup`] |
+//! | see the members, and how far each lags | [`Client::members`] |
+//! | add, replace, move or remove a member | [`Client::change_members`], [`Client::wait_for_change`] |
+//! | make another member the leader | [`Client::transfer_leadership`] |
 //!
 //! # Async
 //!
@@ -119,5 +128,6 @@ pub use self::core::{
 };
 pub use self::operations::{
     AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher,
-    Comparison, Consistency, Deadline, MirrorSnapshot, Options,
+    Backup, BackupError, BackupOptions, BackupProgress, Comparison, Consistency, Deadline, Member,
+    MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot, Options, PendingChange, Update,
 };

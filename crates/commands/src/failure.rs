@@ -3,9 +3,8 @@
 use std::io;
 
 use kvstore_cli::with_hint;
-use kvstore_client::{Error, Rejection};
-use kvstore_core::types::{LeaseId, NodeId};
-use kvstore_storage::BackupError;
+use kvstore_client::{BackupError, Error, Rejection};
+use kvstore_core::types::LeaseId;
 
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -77,11 +76,8 @@ pub(crate) enum Failure {
     )]
     GoalNotReached(String),
     /// A committed membership change was cancelled while `--wait` was waiting for it.
-    #[error(
-        "the membership change was cancelled by a later command, because the old data directory is \
-         back, or because a voter that a removal needs was not ready in time. Current state: {0}"
-    )]
-    GoalGivenUp(String),
+    #[error("{0}")]
+    GoalGivenUp(Error),
     /// `bench --idle` could not open all its connections, because a node is down, or because a node
     /// or this process has reached its limit on open files.
     #[error(
@@ -95,20 +91,12 @@ pub(crate) enum Failure {
     /// The value could not be read from standard input.
     #[error("cannot read the value from standard input: {0}")]
     Input(io::Error),
-    /// The backup could not be written.
-    #[error(transparent)]
-    Backup(#[from] BackupError),
-    /// The data that this node sent does not match its size or checksum.
-    #[error(
-        "node {0} sent a damaged snapshot: check its log, and take the backup from another node"
-    )]
-    Damaged(NodeId),
-    /// The backup restarted too often, because the nodes kept cancelling it.
-    #[error(
-        "the nodes cancelled every download before it finished: run one backup at a time, and \
-         check their logs"
-    )]
-    Overtaken,
+    /// The backup has failed.
+    #[error("{0}{hint}", hint = backup_hint(.0))]
+    Backup(BackupError),
+    /// The backup could not be written to standard output.
+    #[error("cannot write to standard output: {0}")]
+    BackupOutput(io::Error),
     /// The node failed or cancelled the download. Only a backup to a file can then start again.
     #[error(
         "the node failed or cancelled the download, so the output is not a valid backup. The \
@@ -122,6 +110,10 @@ pub(crate) enum Failure {
     /// local port.
     #[error("{0}")]
     Place(String),
+}
+
+fn backup_hint(error: &BackupError) -> &'static str {
+    if let BackupError::Exists(_) = error { ", or use --force to replace it" } else { "" }
 }
 
 impl Failure {

@@ -19,7 +19,6 @@ mod bench;
 mod commands;
 mod events;
 mod failure;
-mod goal;
 mod held_locks;
 mod lock;
 mod members;

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
-use kvstore_cli::{status_json, write_table};
+use kvstore_cli::{ProgressReporter, print_error, status_json, with_hint, write_table};
 use kvstore_client::unstable::Admin;
-use kvstore_client::{Bytes, Client, Error, Reply};
+use kvstore_client::{
+    Bytes, Client, Deadline, Error, Member, MemberGoal, MemberRole, Members, PendingChange, Reply,
+};
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::cluster_version::Release;
-use kvstore_core::wire::entry::{Goal, LeaderPriority, MemberRole};
+use kvstore_core::wire::entry::LeaderPriority;
 use kvstore_protocol::address;
-use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames};
+use kvstore_protocol::client::MemberChange;
 use serde_json::{Value, json};
 
 use crate::arguments::{MemberCommand, Wait};
@@ -113,54 +115,80 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
     Failure::NoMajority { answering: list(&responding), missing: missing.join(", and ") }
 }
 
+/// Waits until `change` is complete, and prints what it waits for if that takes long.
+pub(crate) fn wait_for(
+    client: &Client,
+    change: PendingChange,
+    deadline: &Deadline,
+) -> Result<(), Failure> {
+    let latest = Arc::new(Mutex::new(Error::TimedOut.to_string()));
+    let (state, began, mut printed) = (Arc::clone(&latest), Instant::now(), String::new());
+    let change = change.with_progress(move |summary| {
+        let now = summary.map_or_else(with_hint, str::to_owned);
+        if printed != now && began.elapsed() >= ProgressReporter::TIMEOUT {
+            print_error(format_args!("kv_client: waiting: {now}"));
+            printed.clone_from(&now);
+        }
+        *state.lock().unwrap_or_else(PoisonError::into_inner) = now;
+    });
+    client.wait_for_change(change, deadline).map_err(|error| match error {
+        Error::TimedOut => {
+            Failure::GoalNotReached(latest.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        }
+        error => Failure::GoalGivenUp(error),
+    })
+}
+
 /// Prints the members as a table, followed by the leader's summary and the upgrade status.
-pub(crate) fn print(
-    list: &MemberList,
-    names: &MemberNames,
-    out: &mut impl Write,
-) -> io::Result<()> {
-    let record = |member: &MemberInfo| {
-        let MemberInfo { record, state, version, .. } = member.clone();
-        let name = (!names.is_empty()).then(|| names.get(record.id).unwrap_or_default().to_owned());
-        let (role, priority) = (role(member).to_owned(), record.priority.to_string());
-        let cells = [record.id.to_string(), record.address, role, state, version, priority];
-        cells.into_iter().chain(name).collect()
+pub(crate) fn print(list: &Members, out: &mut impl Write) -> io::Result<()> {
+    let has_names = list.members.iter().any(|member| member.name.is_some());
+    let record = |member: &Member| {
+        let Member { id, address, priority, state, version, name, .. } = member.clone();
+        let cells = [
+            id.to_string(),
+            address,
+            role(member).to_owned(),
+            state,
+            version,
+            priority.to_string(),
+        ];
+        cells.into_iter().chain(has_names.then(|| name.unwrap_or_default())).collect()
     };
     let mut head = vec!["ID", "ADDRESS", "ROLE", "STATE", "VERSION", "PRIORITY"];
-    head.extend((!names.is_empty()).then_some("NAME"));
+    head.extend(has_names.then_some("NAME"));
     write_table(out, &head, list.members.iter().map(record))?;
     writeln!(out, "{}", list.summary)?;
     writeln!(out, "{}", list.upgrade)
 }
 
-fn role(member: &MemberInfo) -> &'static str {
-    match (member.record.directory, member.record.role) {
-        (None, _) => "invited",
-        (_, MemberRole::Joining) => "joining",
-        (_, MemberRole::Reader) => "reader",
-        (_, MemberRole::Voter) => "voter",
+fn role(member: &Member) -> &'static str {
+    match member.role {
+        MemberRole::Invited => "invited",
+        MemberRole::Joining => "joining",
+        MemberRole::Reader => "reader",
+        _ => "voter",
     }
 }
 
 /// Returns the member list as JSON.
-pub(crate) fn json(reply: &Reply<MemberList>, names: &MemberNames) -> Value {
-    let goal = |goal: Goal| match goal {
-        Goal::Leave => json!("leave"),
-        Goal::ReplacedBy(id) => json!({ "replaced_by": status_json::id(id) }),
+pub(crate) fn json(reply: &Reply<Members>) -> Value {
+    let goal = |goal| match goal {
+        MemberGoal::ReplacedBy(id) => json!({ "replaced_by": status_json::id(id) }),
+        _ => json!("leave"),
     };
-    let member = |member: &MemberInfo| {
+    let member = |member: &Member| {
         let mut object = json!({
-            "id": status_json::id(member.record.id),
-            "addr": member.record.address,
+            "id": status_json::id(member.id),
+            "addr": member.address,
             "role": role(member),
-            "priority": member.record.priority.0,
-            "goal": member.record.goal.map(goal),
+            "priority": member.priority,
+            "goal": member.goal.map(goal),
             "state": member.state,
             "lag": member.lag,
             "version": member.version,
         });
-        if let Some(name) = names.get(member.record.id) {
-            object["name"] = name.into();
+        if let Some(name) = &member.name {
+            object["name"] = name.as_str().into();
         }
         object
     };
@@ -169,7 +197,7 @@ pub(crate) fn json(reply: &Reply<MemberList>, names: &MemberNames) -> Value {
         "node": status_json::id(reply.node),
         "members": reply.value.members.iter().map(member).collect::<Vec<_>>(),
         "summary": reply.value.summary,
-        "level": Release(reply.value.cluster_version).to_string(),
+        "level": reply.value.cluster_version,
         "upgrade": reply.value.upgrade,
     })
 }

@@ -1,9 +1,9 @@
 //! Tells the operator how to start the node that a `member` command has invited.
 
-use kvstore_client::Client;
 use kvstore_client::unstable::Admin;
+use kvstore_client::{Client, Member};
 use kvstore_core::types::NodeId;
-use kvstore_protocol::client::{MemberChange, MemberInfo};
+use kvstore_protocol::client::MemberChange;
 
 use crate::Failure;
 
@@ -32,6 +32,8 @@ impl Newcomer {
             MemberChange::Replace { old, new, address } => (new.unwrap_or(*old), address),
             _ => return Ok(None),
         };
+        // Unlike the roster, the list waits for a cluster that is still forming.
+        client.members()?;
         let configuration = client.roster()?.value.configuration;
         let runs_kv_etcd = configuration.records().iter().any(|record| !record.metadata.is_empty());
         let is_new_to_kv_etcd = runs_kv_etcd && configuration.record(id).is_none();
@@ -57,13 +59,11 @@ impl Newcomer {
 
     /// Describes how to start the new node. Returns `None` unless its entry in `members` is still
     /// waiting for a node to join.
-    pub(crate) fn advice(&self, members: &[MemberInfo]) -> Option<String> {
+    pub(crate) fn advice(&self, members: &[Member]) -> Option<String> {
         let id = self.id;
-        let record = &members
-            .iter()
-            .find(|member| member.record.id == id && member.record.is_awaited())?
-            .record;
-        let place = record.invited_at().map(|at| format!(" at {at}")).unwrap_or_default();
+        let address =
+            &members.iter().find(|member| member.id == id && member.is_awaited())?.address;
+        let place = if address.is_empty() { String::new() } else { format!(" at {address}") };
         let general = format!(
             "It joins as soon as its service or container runs{place} with an empty data directory."
         );
@@ -73,55 +73,41 @@ impl Newcomer {
                  --initial-cluster with its own peer URL and those of the other members"
             ));
         }
-        let port = record.address.rsplit_once(':').map_or("PORT", |(_, port)| port);
-        let mut others = Vec::from_iter(members.iter().filter(|member| member.record.id != id));
+        let port = address.rsplit_once(':').map_or("PORT", |(_, port)| port);
+        let others = Vec::from_iter(members.iter().filter(|member| member.id != id));
         let alone = match others[..] {
             [only] => format!(
                 "\nIf you started node {} by hand, add --join to its command line, and the new \
                  address to its --peers. Otherwise it may bootstrap a second cluster if it starts \
                  with an empty directory",
-                only.record.id
+                only.id
             ),
             _ => String::new(),
         };
-        others.retain(|member| !member.record.address.is_empty());
-        others.sort_by_key(|member| member.lag.is_none());
-        let peers = Vec::from_iter(
-            others.iter().take(NAMED_PEERS).map(|member| member.record.address.as_str()),
-        );
+        let peers = peers(others.iter().map(|member| (&*member.address, member.lag.is_some())));
         Some(format!(
             "{general}\nIf you start nodes by hand, run this on its machine. Add an empty \
              --data-dir, and --host, --advertise and the certificates as needed:\n    kvstore --id {id} --port {port} \
-             --peers {} --join{alone}",
-            peers.join(",")
+             --peers {peers} --join{alone}"
         ))
     }
 }
 
+/// Returns the value of `--peers`, given each member's address and whether that member responds.
+fn peers<'a>(members: impl Iterator<Item = (&'a str, bool)>) -> String {
+    let mut members = Vec::from_iter(members.filter(|(address, _)| !address.is_empty()));
+    members.sort_by_key(|(_, responds)| !responds);
+    Vec::from_iter(members.iter().take(NAMED_PEERS).map(|(address, _)| *address)).join(",")
+}
+
 #[cfg(test)]
 mod tests {
-    use kvstore_core::wire::entry::{MemberRecord, MemberRole};
-
     use super::*;
 
     #[test]
     fn start_command_lists_three_peers_and_prefers_responsive_ones() {
-        let member = |id| MemberInfo {
-            record: MemberRecord::invited(
-                NodeId(id),
-                MemberRole::Joining,
-                format!("db{id}:900{id}"),
-            ),
-            state: String::new(),
-            lag: [1, 4, 5].contains(&id).then_some(0),
-            version: String::new(),
-        };
-        let advice = Newcomer { id: NodeId(6), runs_kv_etcd: false }
-            .advice(&Vec::from_iter((1..=6).map(member)))
-            .unwrap();
-        assert!(
-            advice.ends_with("--id 6 --port 9006 --peers db1:9001,db4:9004,db5:9005 --join"),
-            "{advice}"
-        );
+        let members =
+            [("a", true), ("b", false), ("", true), ("c", false), ("d", true), ("e", true)];
+        assert_eq!(peers(members.into_iter()), "a,d,e");
     }
 }

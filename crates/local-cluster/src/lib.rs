@@ -21,6 +21,7 @@ use std::io::{self, BufRead, BufReader};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 use std::{env, thread};
@@ -308,12 +309,16 @@ pub fn list_of_others(node: usize, ports: &[u16]) -> Vec<String> {
 }
 
 /// Reserves `count` free ports below the ephemeral range that outgoing connections use.
+///
+/// Each call continues where the last one has stopped. A client that outlives its cluster would
+/// otherwise reach the next cluster of this process.
 pub fn free_ports(count: usize) -> Result<Vec<Port>> {
-    let start = 15_000 + u16::try_from(std::process::id() % 14_000)?;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
     let mut ports = Vec::new();
     let mut why = String::new();
-    for number in (start..30_000).chain(15_000..start) {
-        match Port::claim(number) {
+    for _ in 0..15_000 {
+        let offset = std::process::id().wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed));
+        match Port::claim(15_000 + u16::try_from(offset % 15_000)?) {
             Ok(port) => ports.push(port),
             Err(rejection) => why = rejection.to_string(),
         }

@@ -20,7 +20,7 @@ use super::error::io_error_hint;
 #[derive(Debug, Error)]
 pub enum BackupError {
     /// The target file already exists.
-    #[error("{path} exists: choose another name, or use --force to replace it")]
+    #[error("{path} exists: choose another name")]
     Exists {
         /// The path of the existing file.
         path: String,
@@ -62,7 +62,8 @@ fn hint(cause: &io::Error) -> String {
     hint.map(|hint| format!("; {hint}")).unwrap_or_default()
 }
 
-/// Writes a backup to a temporary file, and renames it when it is complete.
+/// Writes a backup to a temporary file, and renames it when it is complete. Dropping it earlier
+/// removes that file.
 #[derive(Debug)]
 pub struct BackupWriter {
     disk: Box<dyn Disk>,
@@ -72,6 +73,7 @@ pub struct BackupWriter {
     may_replace: bool,
     file: FileHandle,
     written_bytes: u64,
+    is_renamed: bool,
 }
 
 /// The file name suffix of an unfinished backup. No other program uses it.
@@ -118,6 +120,7 @@ impl BackupWriter {
             may_replace,
             file,
             written_bytes: 0,
+            is_renamed: false,
         })
     }
 
@@ -142,27 +145,23 @@ impl BackupWriter {
     /// # Errors
     /// Fails if another file has taken the name in the meantime, or on an I/O error.
     pub fn finish(mut self) -> Result<(), BackupError> {
-        let result = self.sync_and_rename();
-        if result.is_err() {
-            self.abandon();
-        }
-        result
-    }
-
-    fn sync_and_rename(&mut self) -> Result<(), BackupError> {
-        let Self { disk, name, part, .. } = self;
+        let Self { disk, name, part, may_replace, file, is_renamed, .. } = &mut self;
         let disk = disk.as_mut();
-        Self::check_name(disk, name, self.may_replace)?;
-        ignore_unsupported(self.file.sync()).map_err(|cause| failed(disk, "sync", part, cause))?;
+        Self::check_name(disk, name, *may_replace)?;
+        ignore_unsupported(file.sync()).map_err(|cause| failed(disk, "sync", part, cause))?;
         disk.rename(part, name).map_err(|cause| failed(disk, "rename", part, cause))?;
+        *is_renamed = true;
         ignore_unsupported(disk.sync_dir())
             .map_err(|cause| failed(disk, "sync the directory of", name, cause))
     }
+}
 
-    /// Removes the temporary file. An error is ignored, because the original failure is the one to
-    /// report.
-    pub fn abandon(mut self) {
-        _ = self.disk.remove(&self.part);
+impl Drop for BackupWriter {
+    /// Ignores an error, because the original failure is the one to report.
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            _ = self.disk.remove(&self.part);
+        }
     }
 }
 

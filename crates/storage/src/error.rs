@@ -40,7 +40,7 @@ pub type WriteResult<T = ()> = Result<T, WriteError>;
 pub enum OpenError {
     /// Another process has locked the directory.
     #[error(
-        "{path} is in use by {}: stop that process first, or give this node a different --data-dir",
+        "{path} is in use by {}: stop that process first, or give this node another directory",
         process(*.pid)
     )]
     Locked {
@@ -50,10 +50,7 @@ pub enum OpenError {
         pid: Option<u32>,
     },
     /// The path is not a directory, or cannot be read and written.
-    #[error(
-        "cannot use the directory {path}: {cause}; {hint}, or choose another directory \
-         (--data-dir)"
-    )]
+    #[error("cannot use the directory {path}: {cause}; {hint}, or choose another directory")]
     Directory {
         /// The path of the data directory.
         path: String,
@@ -64,8 +61,7 @@ pub enum OpenError {
     },
     /// Something other than a regular file has the name of a data file.
     #[error(
-        "{path} is {found}, but must be a regular file: move it away, or choose another directory \
-         (--data-dir)"
+        "{path} is {found}, but must be a regular file: move it away, or choose another directory"
     )]
     NoFile {
         /// The path of the directory entry.
@@ -76,14 +72,14 @@ pub enum OpenError {
     /// The directory has no log, but a file that this node would adopt, overwrite or delete.
     #[error(
         "{path} has the name of a data file, but the directory has no log; nothing was changed. \
-         Move the file away, or choose another directory (--data-dir)"
+         Move the file away, or choose another directory"
     )]
     Foreign {
         /// The path of the file.
         path: String,
     },
     /// The directory was created by a node with a different id.
-    #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir")]
+    #[error("{path} belongs to node {found}, not to node {asked}: choose another directory")]
     OtherNode {
         /// The path of the log segment whose header contains the other node's id.
         path: String,

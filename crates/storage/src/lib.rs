@@ -241,6 +241,12 @@ pub fn is_node_file_name(name: &str) -> bool {
         || name == restore::UNFINISHED_RESTORE
 }
 
+/// Returns whether `name` is that of a log segment or a snapshot. Unlike a node's other files, these
+/// are not named like those of other programs.
+pub fn is_log_or_snapshot(name: &str) -> bool {
+    wal::segment_number(name).is_some() || is_snapshot_name(name)
+}
+
 /// The work that must wait until the log write in flight has completed.
 #[derive(Debug)]
 enum AfterWrite {

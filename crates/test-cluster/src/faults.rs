@@ -9,18 +9,20 @@ use std::time::Duration;
 use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_core::wire::{Reader, Writer};
 use kvstore_local_cluster::proxy::Flow;
-use kvstore_protocol::client::{Response, ResponseBody};
+use kvstore_protocol::client::{Outcome, Response, ResponseBody};
 use kvstore_protocol::hello::ServerHello;
 
 /// The faults of one cluster. Nodes and clients are named by their indexes.
+#[derive(Default)]
 pub(crate) struct Faults {
-    /// The address that each node advertises.
-    advertised: Vec<String>,
     state: Mutex<State>,
     changed: Condvar,
 }
 
+#[derive(Default)]
 struct State {
+    /// The address that each node advertises.
+    advertised: Vec<String>,
     is_silent: Vec<bool>,
     clients: Vec<ClientState>,
     /// Whether the cluster has been dropped. Nothing is held back from then on.
@@ -36,7 +38,7 @@ struct ClientState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientFault {
     None,
-    /// The next response to a write turns this into `CutOff`.
+    /// The next response to a write that the store has not rejected turns this into `CutOff`.
     LosesNextWriteResponse,
     CutOff,
 }
@@ -51,10 +53,20 @@ pub(crate) struct Route {
 }
 
 impl Faults {
-    pub(crate) fn new(advertised: Vec<String>) -> Self {
-        let is_silent = vec![false; advertised.len()];
-        let state = Mutex::new(State { is_silent, clients: Vec::new(), is_closed: false });
-        Self { advertised, state, changed: Condvar::new() }
+    /// Registers a node that advertises `address`, and the address of each client's proxy for it.
+    pub(crate) fn add_node(&self, address: String, endpoints: impl Iterator<Item = String>) {
+        let mut state = self.lock();
+        state.advertised.push(address);
+        state.is_silent.push(false);
+        state.clients.iter_mut().zip(endpoints).for_each(|(client, it)| client.endpoints.push(it));
+    }
+
+    pub(crate) fn client_count(&self) -> usize {
+        self.lock().clients.len()
+    }
+
+    pub(crate) fn is_silent(&self, node: usize) -> bool {
+        self.lock().is_silent[node]
     }
 
     /// Registers a client whose proxies are at `endpoints`, and returns its index.
@@ -146,9 +158,10 @@ impl Route {
         client: usize,
         frame: Frame,
     ) -> Option<Frame> {
-        let ClientState { fault, endpoints } = &mut state.clients[client];
+        let State { advertised, clients, .. } = &mut *state;
+        let ClientState { fault, endpoints } = &mut clients[client];
         let translate = |address: &mut String| {
-            let node = self.faults.advertised.iter().position(|other| other == address);
+            let node = advertised.iter().position(|other| other == address);
             *address = node.map_or_else(String::new, |node| endpoints[node].clone());
         };
         let mut payload = Writer::new();
@@ -163,7 +176,8 @@ impl Route {
                 let response = Response::decode(frame.payload.clone());
                 let response = response.expect("a node sends valid responses");
                 if *fault == ClientFault::LosesNextWriteResponse
-                    && matches!(response.body, ResponseBody::Written { .. })
+                    && let ResponseBody::Written { outcome, .. } = &response.body
+                    && !matches!(outcome, Outcome::Failed(_))
                 {
                     *fault = ClientFault::CutOff;
                     self.faults.changed.notify_all();

@@ -33,6 +33,14 @@
 //! | one copy of your program loses its network, and so its locks | [`TestClient::cut_off`] | [`TestClient::heal`] |
 //! | a write has an unknown outcome | [`TestClient::lose_next_write_response`] | [`TestClient::heal`] |
 //!
+//! | to rehearse | call |
+//! |---|---|
+//! | a cluster grows | [`TestCluster::add_node`], or [`TestCluster::start_new_node`] if your program invites it |
+//! | a disk is lost | [`TestCluster::replace_node`], or [`TestCluster::wipe`] if your program replaces it |
+//! | a majority is lost | [`TestCluster::start_restored`] |
+//! | a health check | [`TestCluster::state`], [`TestCluster::wait_for_state`] |
+//! | authentication | [`TestCluster::start_with`], [`TestCluster::client_with`] |
+//!
 //! Let your program's logic take a [`Client`] or an [`AsyncClient`], and give each copy of it its
 //! own [`TestClient`]. `examples/primary` in the repository does so.
 //!
@@ -42,44 +50,33 @@
 //! a hundred file descriptors, so a start raises the process's limit on open files to the maximum.
 
 mod faults;
+mod node;
+mod operations;
 mod test_client;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use kvstore::{EmbeddedNode, NodeOptions};
 #[cfg(doc)]
-use kvstore_client::AsyncClient;
-use kvstore_client::{Client, ClusterId, LeaseId, NodeId, Options};
-use kvstore_local_cluster::proxy::Proxy;
+use kvstore::EmbeddedNode;
+use kvstore::NodeOptions;
+#[cfg(doc)]
+use kvstore_client::{AsyncClient, Client};
+use kvstore_client::{ClusterId, NodeId, Options};
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use tempfile::TempDir;
 
 use self::faults::{Faults, Route};
+use self::node::Node;
 pub use self::test_client::TestClient;
 
 /// A cluster of nodes with the ids 1 to its size. Dropping it stops them, and removes their data.
 pub struct TestCluster {
     nodes: Mutex<Vec<Node>>,
     faults: Arc<Faults>,
-    /// The client that finds the leader. It shares the nodes' own proxies.
-    observer: Client,
     /// It is declared last, so that it is removed after the nodes have stopped.
-    _directory: TempDir,
-}
-
-/// One member, and the ways to reach it.
-///
-/// Invariant: while the member runs, there is a proxy for each entrance. Otherwise there is none, so
-/// that dials are refused.
-struct Node {
-    proxies: Vec<Proxy>,
-    running: Option<EmbeddedNode>,
-    options: NodeOptions,
-    /// The port on which the node itself listens. Only its proxies know it.
-    port: Port,
-    /// The port of each proxy: first that of the other nodes, and then one for each test client.
-    entrances: Vec<(Port, Route)>,
+    directory: TempDir,
 }
 
 impl TestCluster {
@@ -94,45 +91,53 @@ impl TestCluster {
     }
 
     /// Starts a cluster like [`start`](Self::start), but passes each node's options through
-    /// `configure`. It may set the timing or the limits, but not the addresses or TLS.
+    /// `configure`. It may set the timing, the limits or a root password, but not the addresses or TLS.
     ///
     /// # Panics
     /// Like `start`, and if the options are invalid.
     #[must_use]
     #[track_caller]
     pub fn start_with(size: usize, configure: impl Fn(NodeOptions) -> NodeOptions) -> Self {
-        assert!(size > 0, "a cluster needs at least one node");
-        kvstore_net::raise_descriptor_limit();
-        let directory = expect(TempDir::with_prefix("kvstore-test-"), "create a directory");
-        let mut ports = expect(free_ports(2 * size), "reserve ports");
-        let proxy_ports = ports.split_off(size);
-        let advertised = Vec::from_iter(proxy_ports.iter().map(Port::address));
-        let faults = Arc::new(Faults::new(advertised.clone()));
-        let cluster = ClusterId(rand::random());
-        let node = |(index, (port, proxy_port)): (usize, (Port, Port))| {
-            let id = index as u64 + 1;
-            let options = NodeOptions::new(directory.path().join(format!("node-{id}")))
-                .with_members(id, (1..).zip(&advertised))
-                .with_new_cluster(cluster)
-                .with_listen_address(port.address());
-            let entrances = vec![(proxy_port, Route::of_nodes(&faults, index))];
-            Node {
-                proxies: Vec::new(),
-                running: None,
-                options: configure(options),
-                port,
-                entrances,
-            }
-        };
-        let mut nodes = Vec::from_iter(ports.into_iter().zip(proxy_ports).enumerate().map(node));
+        let cluster = Self::prepare(size, configure);
+        let mut nodes = cluster.lock();
+        let id = Some(ClusterId(rand::random()));
+        let options = Vec::from_iter((0..size).map(|index| options_of(&nodes, index, id)));
         // A start mostly waits for syncs, so the nodes start in parallel.
-        thread::scope(|scope| nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.start())));
+        thread::scope(|scope| {
+            for (node, options) in nodes.iter_mut().zip(options) {
+                scope.spawn(|| node.start(options));
+            }
+        });
         for node in nodes.iter().filter_map(|node| node.running.as_ref()) {
             expect(node.wait_until_serving(TIMEOUT), "form a cluster");
         }
-        let observer = Client::connect(Options::new(advertised));
-        let observer = expect(observer, "create a client");
-        Self { nodes: Mutex::new(nodes), faults, observer, _directory: directory }
+        drop(nodes);
+        cluster
+    }
+
+    /// Creates a cluster of `size` nodes, of which none runs.
+    #[track_caller]
+    fn prepare(size: usize, configure: impl Fn(NodeOptions) -> NodeOptions) -> Self {
+        assert!(size > 0, "a cluster needs at least one node");
+        kvstore_net::raise_descriptor_limit();
+        let directory = expect(TempDir::with_prefix("kvstore-test-"), "create a directory");
+        let cluster = Self { nodes: Mutex::default(), faults: Arc::default(), directory };
+        for _ in 0..size {
+            // On an overloaded machine, a node's threads can take longer to end than the default.
+            let options = NodeOptions::new(cluster.directory.path()).with_shutdown_timeout(TIMEOUT);
+            cluster.push_node(configure(options));
+        }
+        cluster
+    }
+
+    /// Creates a node that does not run yet, and returns its id.
+    #[track_caller]
+    fn push_node(&self, options: NodeOptions) -> NodeId {
+        let mut nodes = self.lock();
+        let (index, id) = (nodes.len(), NodeId(nodes.len() as u64 + 1));
+        let directory = self.directory.path().join(format!("node-{id}"));
+        nodes.push(Node::new(index, directory, options, &self.faults));
+        id
     }
 
     /// Returns the ids of all nodes, in ascending order.
@@ -149,45 +154,63 @@ impl TestCluster {
     #[must_use]
     #[track_caller]
     pub fn client(&self) -> TestClient {
+        self.client_with(|options| options)
+    }
+
+    /// Creates a client like [`client`](Self::client), but passes its options through `configure`. Use
+    /// it to set the user while authentication is on.
+    ///
+    /// # Panics
+    /// Like `client`.
+    #[must_use]
+    #[track_caller]
+    pub fn client_with(&self, configure: impl FnOnce(Options) -> Options) -> TestClient {
         let mut nodes = self.lock();
         let ports = expect(free_ports(nodes.len()), "reserve ports");
         let endpoints = Vec::from_iter(ports.iter().map(Port::address));
         let client = self.faults.add_client(endpoints.clone());
         for (index, (node, port)) in nodes.iter_mut().zip(ports).enumerate() {
-            node.entrances.push((port, Route::of_client(&self.faults, client, index)));
-            if node.running.is_some() {
-                node.open_proxies();
-            }
+            node.add_entrance(port, Route::of_client(&self.faults, client, index));
         }
-        TestClient::new(Arc::clone(&self.faults), client, Options::new(endpoints))
+        TestClient::new(Arc::clone(&self.faults), client, configure(Options::new(endpoints)))
     }
 
-    /// Returns the leader, once a majority has confirmed it. During a failover, it waits for the new
-    /// one.
+    /// Returns the leader, once every node that runs, is not silent and knows a leader names the same
+    /// one. During a failover, it waits for the new one.
     ///
     /// # Panics
-    /// If there is no leader for 20 seconds, as when a majority is dead or silent, or if
-    /// authentication is on.
+    /// If there is no leader for a minute, as when a majority is dead or silent.
     #[must_use]
     #[track_caller]
     pub fn leader(&self) -> NodeId {
-        // Only the leader responds to this read, whether or not the lease exists.
-        expect(self.observer.lease_info(LeaseId(1), false), "find the leader").node
+        let agreed = || {
+            let nodes = self.lock();
+            let heard =
+                nodes.iter().enumerate().filter(|(index, _)| !self.faults.is_silent(*index));
+            let alive =
+                heard.filter(|(_, node)| node.is_alive()).flat_map(|(_, node)| &node.running);
+            let states = Vec::from_iter(alive.map(|node| (node.id(), node.state())));
+            let leads = |(id, state): &&(_, kvstore::NodeState)| {
+                state.is_serving && state.leader == Some(*id)
+            };
+            let (leader, _) = states.iter().find(leads)?;
+            let mut named = states.iter().filter_map(|(_, state)| state.leader);
+            named.all(|named| named == *leader).then_some(*leader)
+        };
+        expect(poll(agreed).ok_or("no node leads"), "find the leader")
     }
 
     /// Stops a node as if its process had been killed: it transfers no leadership, its connections
     /// close, and dials to it are refused. It keeps its data. A silent node is then no longer silent.
     ///
     /// # Panics
-    /// If there is no such node, or it is not running.
+    /// If there is no such node, it is not running, or one of its threads does not end.
     #[track_caller]
     pub fn kill(&self, id: NodeId) {
         let index = self.index_of(id);
         let node = &mut self.lock()[index];
         assert!(node.running.is_some(), "node {id} is not running");
-        // Close the proxies first, because the other nodes redial as soon as their links break.
-        node.proxies.clear();
-        node.running = None;
+        node.kill();
         self.faults.set_silent(index, false);
     }
 
@@ -198,9 +221,10 @@ impl TestCluster {
     #[track_caller]
     pub fn restart(&self, id: NodeId) {
         let index = self.index_of(id);
-        let node = &mut self.lock()[index];
-        assert!(node.running.is_none(), "node {id} is running: kill it first");
-        node.start();
+        let mut nodes = self.lock();
+        assert!(nodes[index].running.is_none(), "node {id} is running: kill it first");
+        let options = options_of(&nodes, index, None);
+        nodes[index].start(options);
     }
 
     /// Holds back all bytes to and from a node, which keeps running. Nothing reports an error, so
@@ -249,22 +273,26 @@ impl fmt::Debug for TestCluster {
     }
 }
 
-impl Node {
-    #[track_caller]
-    fn start(&mut self) {
-        // The node's first dials make the others dial back, so its proxies must already listen.
-        self.open_proxies();
-        self.running = Some(expect(EmbeddedNode::start(self.options.clone()), "start a node"));
-    }
+/// Returns the options with which the node at `index` starts. Only with a `new_cluster` may it
+/// bootstrap one.
+fn options_of(nodes: &[Node], index: usize, new_cluster: Option<ClusterId>) -> NodeOptions {
+    let Node { options, directory, .. } = &nodes[index];
+    let options = options.clone().for_test_cluster(directory.clone(), new_cluster);
+    let options =
+        options.with_members(index as u64 + 1, (1..).zip(nodes.iter().map(Node::address)));
+    if new_cluster.is_some() { options } else { options.with_join() }
+}
 
-    /// Opens a proxy for each entrance that has none.
-    #[track_caller]
-    fn open_proxies(&mut self) {
-        for (port, route) in &self.entrances[self.proxies.len()..] {
-            let route = route.clone();
-            let proxy = Proxy::open(port.address(), self.port.address(), move |it| route.pass(it));
-            self.proxies.push(expect(proxy, "open a proxy"));
+/// Calls `check` until it returns a value, for at most [`TIMEOUT`]. No event announces every change of
+/// a node's state.
+fn poll<T>(check: impl Fn() -> Option<T>) -> Option<T> {
+    let began = Instant::now();
+    loop {
+        let found = check();
+        if found.is_some() || began.elapsed() > TIMEOUT {
+            return found;
         }
+        thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Result;
 use kv_gateway::config::resolve;
@@ -11,16 +10,12 @@ use kv_gateway::server::{Config, Endpoint, ListenAddress, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
-use kvstore::replica::Budget;
-use kvstore::server::config::{
-    DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig, Tenancy,
-};
-use kvstore::server::conn::ListenerRole;
-use kvstore::server::{Control, NodeHandle};
-use kvstore_cli::ListenFlags;
+use kvstore::unstable::replica::Budget;
+use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::conn::ListenerRole;
+use kvstore::unstable::server::{Control, NodeHandle};
 use kvstore_core::types::NodeId;
 use kvstore_net::{ListenerKind, PortOptions};
-use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_tls::{Credential, Policy, Role};
 use socket2::{Domain, Socket, Type};
 
@@ -38,38 +33,25 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
             addresses.push(address);
         }
     }
+    let (listen, data_dir) = (addresses.remove(0), settings.data_dir.clone());
     Ok(ServerConfig {
-        node: NodeId::MIN,
-        listen: addresses.remove(0),
-        takes_free_port: false,
         also_listen: addresses,
         port_options: port_options(settings),
         role: ListenerRole::Peers,
         advertise: settings.advertise_peer_urls[0].address(),
         contact_of: Some(contact::of_member),
         replacement_advice,
-        peers: Vec::new(),
-        join: false,
-        outdated: None,
-        data_dir: settings.data_dir.clone(),
         timing: settings.timing,
-        snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,
-        http: None,
-        upgrade_after: Duration::from_secs(DEFAULT_UPGRADE_AFTER_SECS.into()),
         slow_call: settings.tuning.slow_call,
         users: settings.users.clone(),
-        max_watches: Budget::for_memory(settings.memory_bytes).watches,
-        memory: MemoryLimit::new(settings.memory_bytes),
-        tenancy: Tenancy::OwnProcess,
+        // The id is not known yet, so the names of the threads omit it.
         control: Control::new(String::new()),
         max_data_bytes: settings.max_data_bytes,
-        tls: ListenFlags::default(),
         insecure: settings.insecure,
         fsync: settings.fsync,
         peer_tls: peer_tls::open(settings)?,
         handle: Some(handle),
-        new_cluster: None,
-        restored_state: None,
+        ..ServerConfig::new(NodeId::MIN, listen, data_dir, settings.memory_bytes)
     })
 }
 

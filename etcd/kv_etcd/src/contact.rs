@@ -3,7 +3,7 @@
 
 use kv_gateway::service::Attributes;
 use kv_gateway::url::Url;
-use kvstore::replica::Contact;
+use kvstore::unstable::replica::Contact;
 use kvstore_core::wire::entry::MemberRecord;
 use kvstore_protocol::address::{self, parse_reachable};
 

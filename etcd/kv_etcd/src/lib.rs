@@ -37,16 +37,20 @@ mod relay;
 pub mod settings;
 mod start;
 
+use std::env;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
-use std::panic::{self, AssertUnwindSafe};
+use std::pin::pin;
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::{env, thread};
+use std::task::{self, Poll, Waker};
 
-use anyhow::{Context, Result, anyhow};
-use kvstore::server::config::ServerConfig;
-use kvstore::server::{Control, NODE_STACK_BYTES, NodeHandle, Stop, prepare_process};
+use anyhow::{Context, Error, Result, anyhow};
+use kvstore::unstable::NodeThread;
+use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::{NodeHandle, prepare_process};
+use kvstore::{NodeError, NodeErrorKind};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
 use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
@@ -56,15 +60,6 @@ use self::relay::Relay;
 use self::settings::Settings;
 pub use self::start::check_conversion;
 use kv_gateway::server::Server;
-
-/// What the threads of the node, the watchdog and the relay report. Each sends `Ended` last.
-enum NodeEvent {
-    /// The event loop begins.
-    Started,
-    /// The member must exit with this error. With `Ok`, the node was stopped or removed from the
-    /// cluster.
-    Ended(Result<()>),
-}
 
 /// Runs a member until a signal stops it, it is removed from its cluster, or it fails. Reports any
 /// error, and returns the status with which the process must exit, since other threads may still be
@@ -147,68 +142,78 @@ fn serve(settings: Settings) -> Result<()> {
         log::info!("{}: listening on {}", endpoint.option, endpoint.address);
     }
     log::info!("serving etcd's API with --gateway-loops={}", settings.gateway_loops);
-    let control = node_config.control.clone();
-    let events = spawn_node(settings, node_config, relay, gateway.waker())?;
-    supervise(gateway, &control, &events)
+    let (sender, errors) = mpsc::channel();
+    let node =
+        spawn_node(settings, node_config, relay, Failures { sender, wake: gateway.waker() })?;
+    supervise(gateway, &node, &errors)
 }
 
-/// Starts the node's thread, which later starts those of the watchdog and the relay. Each calls
-/// `wake` when it ends.
+/// Passes the errors of the watchdog and the relay to the main thread.
+#[derive(Clone)]
+struct Failures {
+    sender: Sender<Error>,
+    wake: Wake,
+}
+
+impl Failures {
+    fn report(&self, error: Error) {
+        // Sending fails only if the process is already exiting.
+        _ = self.sender.send(error);
+        (self.wake)();
+    }
+}
+
+/// Wakes the gateway's loop when the node has ended.
+struct WakeGateway(Wake);
+
+impl task::Wake for WakeGateway {
+    fn wake(self: Arc<Self>) {
+        (self.0)();
+    }
+}
+
+/// Starts the node's thread, which later starts those of the watchdog and the relay. A panic on one of
+/// those stops the node.
 fn spawn_node(
     settings: Settings,
     config: ServerConfig,
     relay: Relay,
-    wake: Wake,
-) -> Result<Receiver<NodeEvent>> {
-    let (sender, events) = mpsc::channel();
-    spawn("node", sender.clone(), wake.clone(), move || {
+    failures: Failures,
+) -> Result<NodeThread> {
+    let open = move |config: ServerConfig| -> Result<_> {
+        let (threads, for_relay) = (config.control.threads().clone(), failures.clone());
         let (server, watchdog) = start::open(&settings, config)?;
-        _ = sender.send(NodeEvent::Started);
-        spawn("relay", sender.clone(), wake.clone(), move || Err(relay.run()))?;
-        spawn("watchdog", sender, wake, || Err(watchdog.run()))?;
-        Ok(server.run().map(drop)?)
-    })?;
-    Ok(events)
-}
-
-/// Runs `work` on a new thread, and then sends its result to `events` and calls `wake`.
-fn spawn(
-    name: &'static str,
-    events: Sender<NodeEvent>,
-    wake: Wake,
-    work: impl FnOnce() -> Result<()> + Send + 'static,
-) -> Result<()> {
-    let spawned = thread::Builder::new().name(name.to_owned()).stack_size(NODE_STACK_BYTES).spawn(
-        move || {
-            let result = panic::catch_unwind(AssertUnwindSafe(work));
-            // Sending fails only if the process is already exiting.
-            _ = events.send(NodeEvent::Ended(
-                result.unwrap_or_else(|_| Err(anyhow!("the {name} has panicked"))),
-            ));
-            wake();
-        },
-    );
-    spawned.map(drop).context("cannot start a thread")
+        threads
+            .spawn("relay", move || for_relay.report(relay.run()))
+            .and_then(|()| threads.spawn("watchdog", move || failures.report(watchdog.run())))
+            .context("cannot start a thread")?;
+        Ok(server)
+    };
+    let failed = |error: Error| NodeError::new(NodeErrorKind::Unfit, format!("{error:#}"));
+    Ok(NodeThread::spawn(config, None, move |config, _| open(config).map_err(failed))?)
 }
 
 /// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.
-fn supervise(mut gateway: Server, node: &Control, events: &Receiver<NodeEvent>) -> Result<()> {
-    let mut is_node_running = false;
-    let mut is_announced = false;
-    while gateway.step().context("the gateway's event loop failed")? {
-        for event in events.try_iter() {
-            is_node_running = matches!(event, NodeEvent::Started);
-            if let NodeEvent::Ended(result) = event {
-                // Exit instead of restarting during a shutdown, because a restart would forget the
-                // signal that has asked this process to stop.
-                if gateway.is_stopping()
-                    && result.as_ref().is_err_and(|error| error.is::<start::Restart>())
-                {
-                    return Ok(());
-                }
-                result?;
-                gateway.on_member_removed();
-            }
+fn supervise(mut gateway: Server, node: &NodeThread, errors: &Receiver<Error>) -> Result<()> {
+    // The error's own text advises the calls of an embedding program.
+    let failure = |error: NodeError| anyhow!("{}", error.internal());
+    let waker = Waker::from(Arc::new(WakeGateway(gateway.waker())));
+    let mut ended = pin!(node.ended());
+    let (mut has_ended, mut is_announced) = (false, false);
+    loop {
+        match errors.try_recv() {
+            // Exit instead of restarting during a shutdown, because a restart would forget the signal
+            // that has asked this process to stop.
+            Ok(error) if gateway.is_stopping() && error.is::<start::Restart>() => return Ok(()),
+            Ok(error) => return Err(error),
+            Err(_) => {}
+        }
+        if !has_ended
+            && let Poll::Ready(result) = ended.as_mut().poll(&mut task::Context::from_waker(&waker))
+        {
+            result.map_err(failure)?;
+            has_ended = true;
+            gateway.on_member_removed();
         }
         if !is_announced && gateway.is_ready() {
             is_announced = true;
@@ -216,15 +221,15 @@ fn supervise(mut gateway: Server, node: &Control, events: &Receiver<NodeEvent>) 
             log::info!("ready to serve client requests");
             notify_systemd();
         }
+        if !gateway.step().context("the gateway's event loop failed")? {
+            break;
+        }
     }
-    node.stop(Stop::Gracefully);
+    node.begin_shutdown(|| {});
     // Wait only for a node that is running. One that is still starting may wait for other nodes
     // indefinitely, and is safe to interrupt at any point.
-    if is_node_running
-        && let Ok(NodeEvent::Ended(Err(error))) = events.recv()
-        && !error.is::<start::Restart>()
-    {
-        return Err(error);
+    if node.has_started() {
+        node.wait_until_ended().map_err(failure)?;
     }
     Ok(())
 }

@@ -14,8 +14,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore::server::NodeHandle;
-use kvstore::server::peers::Guest;
+use kvstore::unstable::server::NodeHandle;
+use kvstore::unstable::server::peers::Guest;
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_core::wire::frame::{self, FrameKind};

@@ -1,25 +1,62 @@
-//! Runs one of three copies of the service, with its own node inside. See `README.md`.
+//! Runs one copy of the service with its own node inside, or one of the operator's commands. See
+//! `README.md`.
+
+mod health;
+mod operations;
 
 use std::error::Error;
+use std::net::TcpListener;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
 
-use kvstore::{EmbeddedNode, NodeOptions};
+use kvstore::EmbeddedNode;
 use kvstore_client::Client;
 use primary::Primary;
 
-const USAGE: &str = "usage: primary ID DIRECTORY ADDRESS_OF_1 ADDRESS_OF_2 ...";
+use self::operations::{add, backup, certificate, members, node_options, replace, restore};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
+
+const USAGE: &str = "usage:
+  primary ID DIRECTORY ADDRESS_OF_1 ADDRESS_OF_2 ...
+  primary certificate NAME [HOST...]
+  primary members ADDRESS
+  primary add ADDRESS ID ADDRESS_OF_ID
+  primary replace ADDRESS ID
+  primary backup ADDRESS FILE
+  primary restore SOURCE ID DIRECTORY ADDRESS_OF_1 ADDRESS_OF_2 ...";
 /// How long a dead primary keeps its office.
 const TTL: Duration = Duration::from_secs(2);
 /// The pause between two invoices.
 const PAUSE: Duration = Duration::from_secs(1);
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> std::process::ExitCode {
     let arguments = Vec::from_iter(env::args().skip(1));
-    let [id, directory, addresses @ ..] = &arguments[..] else { return Err(USAGE.into()) };
-    let id = id.parse().map_err(|_| USAGE)?;
-    let options = NodeOptions::new(directory).with_members(id, (1..).zip(addresses));
-    let node = EmbeddedNode::start(options)?;
+    let result = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        ["certificate", name, ref hosts @ ..] => certificate(name, hosts),
+        ["members", at] => members(at),
+        ["add", at, id, address] => add(at, id, address),
+        ["replace", at, id] => replace(at, id),
+        ["backup", at, file] => backup(at, file),
+        ["restore", source, id, directory, ref addresses @ ..] => {
+            restore(source, id, directory, addresses)
+        }
+        [id, directory, ref addresses @ ..] if id.parse::<u64>().is_ok() => {
+            run(id, directory, addresses)
+        }
+        _ => Err(USAGE.into()),
+    };
+    result.inspect_err(|error| eprintln!("{error}")).map_or(1, |()| 0).into()
+}
+
+/// Runs a copy until its node ends.
+fn run(id: &str, directory: &str, addresses: &[&str]) -> Result {
+    let node = Arc::new(EmbeddedNode::start(node_options(id, directory, addresses)?)?);
+    if let Ok(address) = env::var("PRIMARY_HTTP") {
+        let (listener, node) = (TcpListener::bind(address)?, Arc::clone(&node));
+        thread::spawn(move || health::serve(&listener, &node));
+    }
     let (client, name) = (node.client()?, format!("copy {id}"));
     thread::spawn(move || {
         loop {
@@ -38,7 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Waits to be elected, and then issues invoices until another copy may have taken over.
-fn serve_one_term(client: &Client, name: &str) -> Result<(), Box<dyn Error>> {
+fn serve_one_term(client: &Client, name: &str) -> Result {
     println!("{name} stands by");
     let mut primary = Primary::elect(client, name, TTL)?;
     while let Some(number) = primary.issue()? {

@@ -3,9 +3,10 @@
 
 use std::error::Error;
 
-use kvstore::server::{RunError, StartError};
+use kvstore::unstable::restore::SourceError;
+use kvstore::unstable::server::{RunError, StartError};
 use kvstore_cli::shell_word;
-use kvstore_storage::OpenError;
+use kvstore_storage::{Loss, OpenError};
 
 /// Returns the message of `error`, followed by the options or commands that can fix it.
 pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
@@ -15,6 +16,20 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
              --data-dir NEW_DIR`, and start the node that it prints",
             shell_word(directory.as_bytes())
         );
+    }
+    match error.downcast_ref() {
+        Some(SourceError::NeedsConsent(Loss { last_kept, .. })) => {
+            return format!(
+                "{error}, or add --up-to-damage to restore up to log index {last_kept}"
+            );
+        }
+        Some(SourceError::Revision { .. }) => {
+            return format!(
+                "{error}, or pass --revision with a number above every revision that the old \
+                 cluster has reached"
+            );
+        }
+        _ => {}
     }
     match (error.downcast_ref(), error.downcast_ref()) {
         (Some(StartError::Resolve { .. }), _) => {
@@ -33,7 +48,18 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
                  {node} --address HOST:PORT`"
             )
         }
-        (_, Some(OpenError::OtherNode { found, .. })) => format!("{error} or --id {found}"),
+        (_, Some(OpenError::OtherNode { found, .. })) => {
+            format!("{error} (--data-dir), or --id {found}")
+        }
+        (
+            _,
+            Some(
+                OpenError::Locked { .. }
+                | OpenError::Directory { .. }
+                | OpenError::NoFile { .. }
+                | OpenError::Foreign { .. },
+            ),
+        ) => format!("{error} (--data-dir)"),
         (_, Some(OpenError::Damaged { .. })) => {
             format!(
                 "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. \

@@ -6,6 +6,7 @@
 
 mod advice;
 mod certs;
+mod flags;
 mod inspect;
 mod node;
 mod probe;
@@ -18,8 +19,8 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kvstore::server::config::{Flags, Timing};
-use kvstore::server::http::view_html;
+use kvstore::unstable::server::config::Timing;
+use kvstore::unstable::server::http::view_html;
 use kvstore_cli::{
     GenerateFlags, Invocation, Variables, hide_passwords, ignore_broken_pipe, one_line,
     print_error, print_help,
@@ -30,6 +31,7 @@ use kvstore_process::log_writer::write_with_timeout;
 use kvstore_process::{ignore_file_size_signal, pid_one, stderr, stdout};
 
 use self::advice::with_advice;
+use self::flags::Flags;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

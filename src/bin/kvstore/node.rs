@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, anyhow};
-use kvstore::server::config::{Flags, ServerConfig};
-use kvstore::server::{StartError, prepare_process};
+use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::{StartError, prepare_process};
 use kvstore::{EmbeddedNode, Ending, NodeError, NodeErrorKind};
 use kvstore_cli::Invocation;
 use kvstore_local_cluster::cleanup::end_with;
@@ -22,6 +22,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::advice::with_advice;
+use crate::flags::{Flags, describe};
 use crate::{exit_status, wrong_usage};
 
 /// The pause between attempts to bind a listen address that is not available yet.
@@ -36,14 +37,14 @@ const PANIC_STATUS: u8 = 101;
 /// process with the PID `ends_with` does.
 pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> ExitCode {
     let has_memory_flag = flags.max_memory_bytes.is_some();
-    let config = match ServerConfig::check(flags, memory_limit::measure_bytes()) {
+    let config = match flags.into_config(memory_limit::measure_bytes()) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
     if let Some(error) = &config.outdated
         && !has_cluster(&config.data_dir)
     {
-        return wrong_usage(&invocation.explain(error));
+        return wrong_usage(&invocation.explain(&describe(error)));
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table
     // is much slower once the process has several threads.
@@ -98,7 +99,8 @@ fn log_warnings(config: &ServerConfig) {
     }
     if let Some(error) = &config.outdated {
         log::warn!(
-            "{error}; ignoring that entry, because the node's log already records the members"
+            "{}; ignoring that entry, because the node's log already records the members",
+            describe(error)
         );
     }
     let http = config.http.as_deref().and_then(|http| http.rsplit_once(':'));

@@ -144,7 +144,7 @@ impl Divergence {
     ) -> impl Iterator<Item = Warning> {
         self.peers.iter().filter(|(_, peer)| peer.has_diverged).map(move |(member, _)| Warning {
             kind: WarningKind::Conflict,
-            member: member.id,
+            member: member.id.max(local.id),
             message: describe(local, *member, names),
         })
     }

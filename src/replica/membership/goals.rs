@@ -7,7 +7,7 @@ use kvstore_core::types::{LogIndex, NodeId, in_words};
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::{Configuration, Goal, LeaderPriority, MemberRecord, MemberRole};
 use kvstore_protocol::address::parse_reachable;
-use kvstore_protocol::client::MemberChange;
+use kvstore_protocol::client::{ADDRESS_ADVICE, FORCE_ADVICE, MemberChange};
 
 use super::facts::{ClusterFacts, ids_of, with_record, with_records, with_vote};
 use super::member_list::few;
@@ -153,7 +153,7 @@ fn invite_at(
 fn address_is_missing(facts: &ClusterFacts, id: NodeId) -> String {
     format!(
         "node {} needs an address, because authentication or TLS is on and any process could join \
-         in its place. Repeat the command with --address HOST:PORT",
+         in its place. Repeat the change {ADDRESS_ADVICE}",
         facts.label(id)
     )
 }
@@ -163,7 +163,10 @@ fn address_is_taken(facts: &ClusterFacts, by: NodeId, address: &str) -> String {
 }
 
 fn listed_elsewhere(facts: &ClusterFacts, id: NodeId, address: &str) -> String {
-    format!("node {} is already listed, but not at {address}: use another id", facts.label(id))
+    format!(
+        "node {} is already listed, but not at {address}: move it, or use another id",
+        facts.label(id)
+    )
 }
 
 /// Plans `member add`, which also cancels a pending removal.
@@ -189,8 +192,8 @@ fn add(
         }
         Some(record) if record.role != MemberRole::Reader && read_only => {
             return Err(format!(
-                "node {} was added as a voter. To make it read-only, run: member remove {id} \
-                     --wait, then add it again",
+                "node {} was added as a voter. To make it read-only, run: member remove {id}, \
+                 and add it again once it has left",
                 facts.label(id)
             ));
         }
@@ -446,8 +449,8 @@ fn check_replacement(
 /// Returns the arguments that name a new node in a suggested `member replace` command.
 fn new_node(now: &Configuration, facts: &ClusterFacts) -> String {
     let highest = now.records().iter().map(|record| record.id.0).max().unwrap_or_default();
-    let address = if facts.needs_addresses { " --address HOST:PORT" } else { "" };
-    format!("{}{address}", NodeId(highest.saturating_add(1)))
+    let id = NodeId(highest.saturating_add(1));
+    if facts.needs_addresses { format!("{id}, {ADDRESS_ADVICE}") } else { id.to_string() }
 }
 
 fn remove(
@@ -544,7 +547,7 @@ fn check_removal(
     }
     facts.check_memory(now, &left)?;
     let leaves_no_spare = shrinks && after <= 0;
-    // `--force` must name every voter that is leaving, so that the operator knows how small the
+    // A forced removal must name every voter that is leaving, so that the operator knows how small the
     // cluster becomes. This includes a voter whose removal has been waiting for the dead one that
     // is now removed.
     let is_other = |record: &&MemberRecord| {
@@ -558,14 +561,14 @@ fn check_removal(
         let all = all.join(" ");
         return Err(format!(
             "other voters are already being removed. To keep node {}, add it again first. To \
-             remove them all, run: member remove {all} --force",
+             remove them all, {FORCE_ADVICE} of {all}",
             facts.label(*other)
         ));
     }
     if leaves_no_spare && before > 0 && !force {
         let remaining = if count == 1 { "1 voter".to_owned() } else { format!("{count} voters") };
         return Err(format!(
-            "{} of {all} voters may fail now, but none could with {remaining}: add --force to \
+            "{} of {all} voters may fail now, but none could with {remaining}: {FORCE_ADVICE} to \
              proceed",
             few(before)
         ));

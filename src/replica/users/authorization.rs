@@ -47,13 +47,9 @@ impl Authorizer<'_> {
         self.authentication.upkeep.has_root_password() && !self.state.users().is_enabled()
     }
 
-    /// Returns why the node must exit, if its root password cannot turn authentication on.
-    pub(crate) fn root_password_error(&self) -> Option<&'static str> {
-        self.authentication.upkeep.is_root_missing.then_some(
-            "this node has a root password, but authentication is off, and the cluster has had \
-             users but has no root. To add root and turn authentication on, start once with \
-             --reset-root-password. To serve without authentication, remove the root password",
-        )
+    /// Returns whether the node must exit, because its root password cannot turn authentication on.
+    pub(crate) fn is_root_missing(&self) -> bool {
+        self.authentication.upkeep.is_root_missing
     }
 
     /// Returns whether this node may have committed entries in its log without knowing it.

@@ -189,8 +189,8 @@ impl UserUpkeep {
         let is_set = users.hash_of(ROOT) == Some(hash);
         if is_set && self.options.resets_root {
             log::warn!(
-                "the root password has been reset. Remove --reset-root-password, or every start \
-                 resets it"
+                "the root password has been reset. Remove --reset-root-password \
+                 (`with_root_password_reset` if embedded), or every start resets it"
             );
         } else if is_set {
             log::info!("the root password is set, and authentication is on");
@@ -203,7 +203,8 @@ impl UserUpkeep {
         } else if !users.is_enabled() {
             log::warn!(
                 "authentication is off, and the root password applies only to a cluster that has \
-                 never had users. To turn it on, start once with --reset-root-password"
+                 never had users. To turn it on, start once with --reset-root-password \
+                 (`with_root_password_reset` if embedded)"
             );
         }
         self.options.root_hash = None;

@@ -2,6 +2,7 @@
 //! simulator therefore does not run.
 
 mod journal;
+mod monitoring;
 mod revision_clock;
 
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_protocol::client::{Warning, WarningKind};
 
 pub(super) use self::journal::JournalUpkeep;
+pub(super) use self::monitoring::Monitoring;
 use self::revision_clock::lead_over_clock;
 pub use self::revision_clock::revision_at;
 use super::Server;
@@ -23,7 +25,7 @@ use crate::replica::Transport;
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 /// How often the node checks that its data directory is still at its path.
 const DIRECTORY_PERIOD: Duration = Duration::from_secs(1);
-/// How often the node reports its metrics and its health to its handle.
+/// How often the node reports its metrics and its health to its handle or its monitor.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// The schedule of the periodic work.
@@ -42,6 +44,7 @@ pub(super) struct Housekeeping {
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
     pub(super) journal: JournalUpkeep,
+    pub(super) monitoring: Option<Monitoring>,
 }
 
 impl Housekeeping {
@@ -50,8 +53,14 @@ impl Housekeeping {
         // No event announces a reload of the certificates, after which a turn must close the
         // affected connections.
         let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
-        let wakes =
-            [recheck_at, Some(self.check_directory_at), self.report_at, self.journal.save_at];
+        let metrics_at = self.monitoring.as_ref().map(|monitoring| monitoring.metrics_at);
+        let wakes = [
+            recheck_at,
+            Some(self.check_directory_at),
+            self.report_at,
+            metrics_at,
+            self.journal.save_at,
+        ];
         wakes.into_iter().flatten().min()
     }
 }

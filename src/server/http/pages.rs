@@ -175,7 +175,7 @@ pub(crate) fn not_ready_reason(replica: &Replica, now: Instant) -> Option<&'stat
     let raft = replica.raft();
     if let Some(reason) = replica.reports().restart_reason(now) {
         Some(reason)
-    } else if replica.exit_at().is_some() || replica.authorizer().root_password_error().is_some() {
+    } else if replica.exit_at().is_some() || replica.authorizer().is_root_missing() {
         Some("leaving")
     } else if replica.has_lost_directory() {
         Some("data directory lost")

@@ -350,12 +350,10 @@ impl Node {
         Ok(removal)
     }
 
-    /// Takes the message to exit with if this node does not support the cluster version, runs on a
-    /// cloned data directory, or has a root password that cannot take effect.
+    /// Takes the message to exit with if this node does not support the cluster version, or runs on a
+    /// cloned data directory.
     pub fn take_unfit(&mut self) -> Option<String> {
-        self.unfit
-            .take()
-            .or_else(|| self.replica.authorizer().root_password_error().map(str::to_owned))
+        self.unfit.take()
     }
 
     /// Returns the replica, which owns the Raft state and the store.

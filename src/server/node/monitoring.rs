@@ -95,12 +95,14 @@ impl Node {
         }
     }
 
+    pub(in crate::server) fn metrics(&self) -> crate::server::metrics::NodeMetrics {
+        prometheus::collect(&view(&self.replica, &self.bus, &self.turns))
+    }
+
     /// Returns the metrics and the health that the node reports to its handle.
     pub(in crate::server) fn report(&self, now: Instant) -> Report {
-        let metrics =
-            Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
         Report {
-            metrics,
+            metrics: Some(self.metrics().into()),
             restart_reason: self.replica.reports().restart_reason(now),
             has_lost_directory: self.replica.has_lost_directory(),
         }

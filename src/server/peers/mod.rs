@@ -68,7 +68,7 @@ pub use self::addresses::{PeerEntry, warn_of_list};
 pub use self::bootstrap::dial_wait;
 #[cfg(test)]
 pub(super) use self::coordinator::tests;
-pub use self::coordinator::{Guest, Peers};
+pub use self::coordinator::{Guest, Peers, Standing};
 pub(super) use self::driver::PeerDriver;
 pub use self::effect::Effect;
 pub(crate) use self::identity::addresses_except;

@@ -18,7 +18,7 @@ use super::error::StartError;
 use super::listen_address::{Listeners, Ports};
 use super::loading::LoadingResponder;
 use crate::replica::{self, Budget, Replica};
-use crate::server::housekeeping::{Housekeeping, JournalUpkeep};
+use crate::server::housekeeping::{Housekeeping, JournalUpkeep, Monitoring};
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
@@ -59,6 +59,7 @@ impl Server {
             has_warned_of_clock: false,
             report_at: config.handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
+            monitoring: config.monitor.clone().map(Monitoring::new),
         };
         let Ports { listeners, mut responder } = ports;
         let sockets = (listeners, &mut responder, poll.registry());
@@ -133,7 +134,7 @@ fn create_node(
     let limits = config
         .tenancy
         .limits(entries.len())
-        .within(Budget::for_memory(config.memory.initial_bytes()), config.tls.cert_file.is_some());
+        .within(Budget::for_memory(config.memory.initial_bytes()), config.tls.is_some());
 
     let identity = LocalIdentity {
         node,

@@ -1,14 +1,12 @@
-//! Defines and validates the server's command-line flags.
+//! The configuration of a node, which `kvstore`, `kv_etcd` and an embedding program all fill in.
 //!
-//! Validation does no I/O. Names are resolved and files are opened later, so every rule can be
-//! tested with plain values.
+//! Its checks do no I/O. Names are resolved and files are opened later, so every rule can be tested
+//! with plain values. Each program words a [`ConfigError`] for its own user.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
-use clap::Args;
-use kvstore_cli::ListenFlags;
-use kvstore_core::time::Duration;
+use kvstore_core::time::{Duration, millis};
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_net::PortOptions;
@@ -17,153 +15,74 @@ use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_protocol::hello::MAX_ELECTION_MS;
 use kvstore_storage::StorageOptions;
+use kvstore_store::StateMachine;
 use kvstore_tls::Credential;
 
+pub use super::tls_files::NodeTls;
+#[cfg(feature = "programs")]
 pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
 use crate::server::conn::{Limits, ListenerRole};
 use crate::server::control::Control;
 use crate::server::handle::NodeHandle;
 use crate::server::peers::{PeerEntry, ReplacementAdvice};
-use kvstore_store::StateMachine;
+use crate::server::state::Monitor;
 
 /// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";
-/// The default heartbeat interval, in milliseconds.
-pub const DEFAULT_HEARTBEAT_MS: u64 = 30;
-/// The default range of the election timeout, in milliseconds.
-pub const DEFAULT_ELECTION_MS: &str = "150-250";
 /// The default log size that triggers a snapshot, in KiB.
 pub const DEFAULT_SNAPSHOT_LOG_KIB: u64 = 64 << 10;
 /// The default time, in seconds, that all members must run a new release before the cluster enables
 /// its features. The delay gives the operator time to notice a bad release and roll back.
 pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
 
-/// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or
-/// late heartbeat does not start an election.
-const HEARTBEATS_PER_ELECTION: u64 = 3;
-/// The smallest accepted `--snapshot-log-kib`. With less, the node would take snapshots almost
-/// constantly.
-const MIN_SNAPSHOT_LOG_KIB: u64 = 64;
-/// The largest accepted `--snapshot-log-kib`: 1 TiB.
-const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
-/// The smallest accepted `--max-data-bytes`. A smaller value is almost certainly in the wrong unit.
-const MIN_DATA_BYTES: u64 = 1 << 20;
-
-/// The command-line flags of `kvstore`, before validation. The field comments are the `--help`
-/// text.
-#[derive(Args, Clone, Debug, PartialEq, Eq)]
-// List the group's arguments explicitly. clap leaves the group empty for a struct with a flattened
-// field, and `Option<Flags>` would then always be `None`.
-#[group(args = ["id", "port"])]
-pub struct Flags {
-    /// This node's id: 1 or greater, and unique within the cluster. The name of a StatefulSet's pod
-    /// stands for its ordinal plus 1, so kv-0 is node 1.
-    #[arg(long, value_name = "N", value_parser = parse_id, help_heading = "Cluster")]
-    pub id: u64,
-    /// The TCP port to listen on, for both clients and other nodes.
-    #[arg(long, value_name = "P", help_heading = "Cluster")]
-    pub port: u16,
-    /// The other nodes, separated by commas, each as PORT, HOST:PORT or ID=HOST:PORT. Omit it for a
-    /// single-node cluster.
-    #[arg(long, value_name = "LIST", help_heading = "Cluster")]
-    pub peers: Option<String>,
-    /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node
-    /// once the cluster exists.
-    #[arg(long, help_heading = "Cluster")]
-    pub join: bool,
-    /// The address to listen on.
-    #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST, help_heading = "Cluster")]
-    pub host: String,
-    /// The address that other nodes and clients use to reach this node; required with a wildcard
-    /// --host [default: HOST:PORT].
-    #[arg(long, value_name = "HOST:PORT", help_heading = "Cluster")]
-    pub advertise: Option<String>,
-    /// The directory for the log and snapshots; created if missing and locked while in use
-    /// [default: data/node-N].
-    #[arg(long, value_name = "DIR", help_heading = "Storage")]
-    pub data_dir: Option<PathBuf>,
-    /// The heartbeat interval, in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_HEARTBEAT_MS, help_heading = "Timing")]
-    pub heartbeat_ms: u64,
-    /// The range of the randomized election timeout, in milliseconds.
-    #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
-    #[arg(help_heading = "Timing")]
-    pub election_ms: String,
-    /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half
-    /// that snapshot's size.
-    #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB)]
-    #[arg(help_heading = "Storage")]
-    pub snapshot_log_kib: u64,
-    /// An extra address for probes and Prometheus that serves only /livez, /readyz and /metrics.
-    #[arg(long, value_name = "ADDR:PORT", help_heading = "Monitoring")]
-    pub http: Option<String>,
-    /// Enable a new release's features after all members have run it for this many seconds. Until
-    /// then, you can roll back.
-    #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
-    #[arg(help_heading = "Cluster")]
-    pub upgrade_after_secs: u32,
-    /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
-    #[arg(help_heading = "Monitoring")]
-    pub slow_call_ms: u32,
-    /// The options for passwords and tokens
-    #[command(flatten, next_help_heading = "Users")]
-    pub users: UserFlags,
-    /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on
-    /// average [default: 48 per MiB of memory].
-    #[arg(long, value_name = "N", help_heading = "Limits")]
-    pub max_watches: Option<u32>,
-    /// The memory that this node may use. Set it if other programs share the memory [default: the
-    /// container's limit, or the machine's memory].
-    #[arg(long, value_name = "BYTES", help_heading = "Limits")]
-    pub max_memory_bytes: Option<u64>,
-    /// The most keys, values and leases that this node can store. The cluster's quota is the most
-    /// that a majority of the voters can store [default: 30% of the memory beyond 64 MiB].
-    #[arg(long, value_name = "BYTES", help_heading = "Limits")]
-    pub max_data_bytes: Option<u64>,
-    /// The options for TLS, which apply to both clients and other nodes
-    #[command(flatten, next_help_heading = "TLS")]
-    pub tls: ListenFlags,
-    /// Accept plain-text connections from other Unix accounts, and on a non-loopback address.
-    /// Unless authentication is on, any client that can reach the port then has full access.
-    #[arg(long, help_heading = "TLS")]
-    pub insecure: bool,
-    /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged
-    /// writes.
-    #[arg(long, help_heading = "Storage")]
-    pub unsafe_no_fsync: bool,
+/// A rule that a [`ServerConfig`] breaks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConfigError {
+    /// The node's id is 0.
+    ZeroId,
+    /// The node listens on all interfaces, and has no other address to advertise.
+    ListensOnWildcard {
+        /// The wildcard.
+        host: String,
+    },
+    /// The advertised address is a wildcard, to which no other node can connect.
+    AdvertisesWildcard {
+        /// The `HOST:PORT`.
+        address: String,
+    },
+    /// Plain text is allowed, although the node has TLS.
+    InsecureWithTls,
+    /// Other machines could connect in plain text, which is not allowed.
+    Exposed {
+        /// The host on which the node would listen.
+        host: String,
+    },
+    /// The range of the election timeout is empty, or ends above [`MAX_ELECTION_MS`].
+    ElectionRange {
+        /// The shortest timeout.
+        min_ms: u64,
+        /// The longest timeout.
+        max_ms: u64,
+    },
+    /// The heartbeat interval is 0, or too long for the election timeout.
+    Heartbeat {
+        /// The interval.
+        heartbeat_ms: u64,
+        /// The shortest election timeout.
+        election_min_ms: u64,
+    },
+    /// This peer has the node's address, but another id.
+    PeerHasLocalAddress(PeerEntry),
+    /// This peer has the node's id, but another address.
+    PeerHasLocalId(PeerEntry),
+    /// This peer shares either its id or its address with an earlier one.
+    ContradictoryPeer(PeerEntry),
+    /// The cluster would have this many members, which exceeds [`MAX_MEMBERS`].
+    TooManyMembers(usize),
 }
 
-impl Flags {
-    /// Returns the flags of `kvstore --id ID --port PORT`.
-    pub fn new(id: u64, port: u16) -> Self {
-        Self {
-            id,
-            port,
-            peers: None,
-            join: false,
-            host: DEFAULT_HOST.to_owned(),
-            advertise: None,
-            data_dir: None,
-            heartbeat_ms: DEFAULT_HEARTBEAT_MS,
-            election_ms: DEFAULT_ELECTION_MS.to_owned(),
-            snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
-            http: None,
-            upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
-            slow_call_ms: DEFAULT_SLOW_CALL_MS,
-            users: UserFlags::default(),
-            max_watches: None,
-            max_memory_bytes: None,
-            max_data_bytes: None,
-            tls: ListenFlags::default(),
-            insecure: false,
-            unsafe_no_fsync: false,
-        }
-    }
-}
-
-/// A node's validated configuration, built from its [`Flags`].
+/// The settings of a node. Addresses are in the canonical form of [`address::parse`].
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
     /// This node's id.
@@ -185,14 +104,14 @@ pub struct ServerConfig {
     pub contact_of: Option<ContactOf>,
     /// Gives the commands with which the operator of this program replaces a member.
     pub replacement_advice: ReplacementAdvice,
-    /// The other nodes listed in `--peers`, without duplicates.
+    /// The other nodes to dial. See [`Self::set_peers`].
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
     pub join: bool,
-    /// The error for an item of `--peers` that has this node's id with another address, or its
-    /// address with another id. An existing member ignores the item as outdated. A new node reports
+    /// The error for a peer that has this node's id with another address, or its
+    /// address with another id. An existing member ignores the peer as outdated. A new node reports
     /// the error, because it could otherwise bootstrap or join under the wrong identity.
-    pub outdated: Option<String>,
+    pub outdated: Option<ConfigError>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
     /// The heartbeat interval and election timeouts.
@@ -218,8 +137,8 @@ pub struct ServerConfig {
     pub control: Control,
     /// The most live data that the node can store, in bytes.
     pub max_data_bytes: u64,
-    /// The files for TLS. The default disables it.
-    pub tls: ListenFlags,
+    /// The files for TLS, or `None` for plain text.
+    pub tls: Option<NodeTls>,
     /// Whether plain-text connections are accepted from other Unix accounts, and on a non-loopback
     /// address.
     pub insecure: bool,
@@ -230,6 +149,8 @@ pub struct ServerConfig {
     pub peer_tls: Option<Credential>,
     /// The handle through which other threads use the node, if there are any.
     pub handle: Option<NodeHandle>,
+    /// Receives the node's state and its metrics, if another thread wants them.
+    pub monitor: Option<Arc<dyn Monitor>>,
     /// A unique id for the cluster, if the caller has ruled out that one exists already. A node
     /// with an empty log then bootstraps as soon as its peers agree.
     pub new_cluster: Option<ClusterId>,
@@ -276,128 +197,128 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Validates `--heartbeat-ms` and `--election-ms`.
-    fn check(heartbeat: u64, election: &str) -> Result<Self> {
-        let range = election
-            .split_once('-')
-            .and_then(|(min, max)| Some((min.trim().parse().ok()?, max.trim().parse().ok()?)));
-        let (min, max) = range.with_context(|| {
-            format!(
-                "invalid --election-ms {election:?}: expected MIN-MAX, such as \
-                 {DEFAULT_ELECTION_MS}"
-            )
-        })?;
+    /// The default heartbeat interval, in milliseconds.
+    pub const DEFAULT_HEARTBEAT_MS: u64 = 30;
+    /// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost
+    /// or late heartbeat does not start an election.
+    pub const HEARTBEATS_PER_ELECTION: u64 = 3;
+
+    fn check(self) -> Result<(), ConfigError> {
+        let [heartbeat_ms, min_ms, max_ms] =
+            [self.heartbeat, self.election_min, self.election_max].map(millis);
         // Without a spread, all nodes would start their elections at the same time.
-        ensure!(
-            min < max && max <= MAX_ELECTION_MS,
-            "--election-ms {min}-{max}: MIN must be below MAX, and MAX at most {MAX_ELECTION_MS}"
-        );
-        ensure!(
-            (1..=min / HEARTBEATS_PER_ELECTION).contains(&heartbeat),
-            "invalid --heartbeat-ms {heartbeat}: it must be at least 1, and \
-             {HEARTBEATS_PER_ELECTION} heartbeats must fit into the minimum of --election-ms \
-             ({min})"
-        );
-        Ok(Self {
-            heartbeat: Duration::from_millis(heartbeat),
-            election_min: Duration::from_millis(min),
-            election_max: Duration::from_millis(max),
-        })
+        if min_ms >= max_ms || max_ms > MAX_ELECTION_MS {
+            Err(ConfigError::ElectionRange { min_ms, max_ms })
+        } else if !(1..=min_ms / Self::HEARTBEATS_PER_ELECTION).contains(&heartbeat_ms) {
+            Err(ConfigError::Heartbeat { heartbeat_ms, election_min_ms: min_ms })
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Default for Timing {
     fn default() -> Self {
-        Self::check(DEFAULT_HEARTBEAT_MS, DEFAULT_ELECTION_MS).expect("the defaults are valid")
+        let [heartbeat, election_min, election_max] =
+            [Self::DEFAULT_HEARTBEAT_MS, 150, 250].map(Duration::from_millis);
+        Self { heartbeat, election_min, election_max }
     }
 }
 
 impl ServerConfig {
-    /// Validates the flags and fills in the defaults. `system_memory_bytes` is the default of
-    /// `--max-memory-bytes`.
-    ///
-    /// # Errors
-    /// Returns the error for the first invalid flag.
-    pub fn check(flags: Flags, system_memory_bytes: u64) -> Result<Self> {
-        let Flags { host, snapshot_log_kib, .. } = flags;
-        let node = NodeId(flags.id);
-        ensure!(node >= NodeId::MIN, "invalid --id 0: node ids start at 1");
-        ensure!(
-            flags.port != 0,
-            "invalid --port 0: choose a fixed port so that other nodes can find this one"
-        );
-        let listen = address::join(&host, flags.port).with_context(|| {
-            format!(
-                "invalid --host {host:?}: give a host name or IP address, and set the port with \
-                 --port"
-            )
-        })?;
-        let advertise = advertise(flags.advertise, &host, &listen)?;
-        let has_tls = flags.tls.check().map_err(anyhow::Error::msg)?;
-        ensure!(
-            !has_tls || flags.tls.trusted_ca_file.is_some(),
-            "--cert-file requires --trusted-ca-file, with which this node verifies its clients and \
-             the other nodes"
-        );
-        ensure!(
-            !(has_tls && flags.insecure),
-            "--insecure cannot be used with --cert-file: to turn TLS on or off, stop all nodes and \
-             start them with the new options"
-        );
-        ensure!(
-            address::is_loopback(&host) || has_tls || flags.insecure,
-            "--host {host} would let the whole network read and write: add --cert-file, --key-file \
-             and --trusted-ca-file (`kvstore certs` creates the files), or allow it with \
-             --insecure"
-        );
-        let list =
-            flags.peers.map(|list| peers(&list, node, &[&listen, &advertise])).transpose()?;
-        let (peers, outdated) = list.unwrap_or_default();
-        let http = flags.http.map(|address| http_address(&address, &listen)).transpose()?;
-        ensure!(
-            (MIN_SNAPSHOT_LOG_KIB..=MAX_SNAPSHOT_LOG_KIB).contains(&snapshot_log_kib),
-            "invalid --snapshot-log-kib {snapshot_log_kib}: it must be from {MIN_SNAPSHOT_LOG_KIB} \
-             to {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
-        );
-        let memory_bytes = flags.max_memory_bytes.unwrap_or(system_memory_bytes);
-        Ok(Self {
+    /// Returns the defaults for a lone node in its own process, which advertises the address on which
+    /// it listens. Its limits follow from `memory_bytes`.
+    pub fn new(node: NodeId, listen: String, data_dir: PathBuf, memory_bytes: u64) -> Self {
+        Self {
             node,
+            advertise: listen.clone(),
             listen,
-            advertise,
-            peers,
-            join: flags.join,
-            outdated,
-            data_dir: flags.data_dir.unwrap_or_else(|| PathBuf::from(format!("data/node-{node}"))),
-            timing: Timing::check(flags.heartbeat_ms, &flags.election_ms)?,
-            snapshot_log_bytes: snapshot_log_kib << 10,
-            http,
-            upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
-            slow_call: Duration::from_millis(flags.slow_call_ms.into()),
-            users: flags.users.options(None)?,
-            max_watches: flags
-                .max_watches
-                .map_or(Budget::for_memory(memory_bytes).watches, |count| count as usize),
-            memory: MemoryLimit::new(memory_bytes),
-            tenancy: Tenancy::OwnProcess,
-            control: Control::new(format!("kv{node}-")),
-            max_data_bytes: match flags.max_data_bytes {
-                Some(bytes) => check_max_data_bytes(bytes, flags.max_memory_bytes)?,
-                None => default_max_data_bytes(memory_bytes),
-            },
-            tls: flags.tls,
-            insecure: flags.insecure,
-            fsync: !flags.unsafe_no_fsync,
             takes_free_port: false,
             also_listen: Vec::new(),
             port_options: PortOptions::default(),
             role: ListenerRole::Both,
             contact_of: None,
             replacement_advice,
+            peers: Vec::new(),
+            join: false,
+            outdated: None,
+            data_dir,
+            timing: Timing::default(),
+            snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,
+            http: None,
+            upgrade_after: Duration::from_secs(DEFAULT_UPGRADE_AFTER_SECS.into()),
+            slow_call: Duration::from_millis(DEFAULT_SLOW_CALL_MS.into()),
+            users: UserOptions::default(),
+            max_watches: Budget::for_memory(memory_bytes).watches,
+            memory: MemoryLimit::new(memory_bytes),
+            tenancy: Tenancy::OwnProcess,
+            control: Control::new(format!("kv{node}-")),
+            max_data_bytes: default_max_data_bytes(memory_bytes),
+            tls: None,
+            insecure: false,
+            fsync: true,
             peer_tls: None,
             handle: None,
+            monitor: None,
             new_cluster: None,
             restored_state: None,
-        })
+        }
+    }
+
+    /// Checks the id, the addresses, the security and the timing of a node whose port serves clients.
+    ///
+    /// # Errors
+    /// Returns the first rule that is broken.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let host = host_of(&self.listen);
+        let is_wildcard = address::is_wildcard(host_of(&self.advertise));
+        if self.node < NodeId::MIN {
+            Err(ConfigError::ZeroId)
+        } else if is_wildcard && self.advertise == self.listen {
+            Err(ConfigError::ListensOnWildcard { host: host.to_owned() })
+        } else if is_wildcard {
+            Err(ConfigError::AdvertisesWildcard { address: self.advertise.clone() })
+        } else if self.tls.is_some() && self.insecure {
+            Err(ConfigError::InsecureWithTls)
+        } else if !address::is_loopback(host) && self.tls.is_none() && !self.insecure {
+            Err(ConfigError::Exposed { host: host.to_owned() })
+        } else {
+            self.timing.check()
+        }
+    }
+
+    /// Sets the peers to `entries`, without duplicates and without this node, so that all nodes can
+    /// get the same list. The first entry that contradicts this node becomes [`Self::outdated`].
+    ///
+    /// # Errors
+    /// Fails if the entries contradict each other, or are too many.
+    pub fn set_peers(&mut self, entries: Vec<PeerEntry>) -> Result<(), ConfigError> {
+        let mut peers = Vec::<PeerEntry>::new();
+        for entry in entries {
+            // Two entries with ids must agree in both the id and the address, or in neither.
+            let contradicts = |other: &PeerEntry| {
+                let ids = other.node.zip(entry.node);
+                ids.is_some_and(|(one, two)| (one == two) != (other.address == entry.address))
+            };
+            if [&self.listen, &self.advertise].contains(&&entry.address) {
+                if entry.node.is_some_and(|node| node != self.node) {
+                    self.outdated.get_or_insert(ConfigError::PeerHasLocalAddress(entry));
+                }
+            } else if entry.node == Some(self.node) {
+                self.outdated.get_or_insert(ConfigError::PeerHasLocalId(entry));
+            } else if peers.iter().any(contradicts) {
+                return Err(ConfigError::ContradictoryPeer(entry));
+            } else if let Some(same) = peers.iter_mut().find(|it| it.address == entry.address) {
+                same.node = same.node.or(entry.node);
+            } else {
+                peers.push(entry);
+            }
+        }
+        if peers.len() >= MAX_MEMBERS {
+            return Err(ConfigError::TooManyMembers(peers.len() + 1));
+        }
+        self.peers = peers;
+        Ok(())
     }
 
     /// Returns the options with which to open the data directory.
@@ -413,420 +334,23 @@ impl ServerConfig {
     /// without a DNS record that could change.
     pub fn is_loopback(&self) -> bool {
         let mut addresses = [&self.listen, &self.advertise].into_iter().chain(&self.also_listen);
-        addresses.all(|address| address::is_loopback(host_and_port(address).0))
+        addresses.all(|address| address::is_loopback(host_of(address)))
     }
 
     /// Returns whether other machines can connect to this node in plain text.
     pub fn is_exposed(&self) -> bool {
-        let (host, _) = host_and_port(&self.listen);
-        self.insecure && !address::is_loopback(host)
+        self.insecure && !address::is_loopback(host_of(&self.listen))
     }
 }
 
-/// Returns the commands that replace the member `id` of a cluster that has further members at the
-/// addresses `others`, which is empty if they are unknown.
-fn replacement_advice(id: NodeId, others: &str) -> String {
-    let endpoints = if others.is_empty() { "HOST:PORT" } else { others };
+/// Returns the steps that replace the member `id`, in words that fit any program.
+fn replacement_advice(id: NodeId, _others: &str) -> String {
     format!(
-        "To replace node {id}, stop it, run `kv_client --endpoints {endpoints} member replace \
-         {id}`, and start it on an empty --data-dir with --join"
+        "To replace node {id}, stop it, request its replacement from the cluster, and let it join \
+         with an empty data directory"
     )
 }
 
-/// Checks the `bytes` of `--max-data-bytes` against `--max-memory-bytes`. A measured limit only leads
-/// to a warning, because it can fall between two starts of a node whose data still fits.
-fn check_max_data_bytes(bytes: u64, max_memory_bytes: Option<u64>) -> Result<u64> {
-    ensure!(
-        bytes >= MIN_DATA_BYTES,
-        "invalid --max-data-bytes {bytes}: it must be at least {MIN_DATA_BYTES}"
-    );
-    let max = max_memory_bytes.map_or(u64::MAX, |memory_bytes| memory_bytes / 3 * 2);
-    ensure!(
-        bytes <= max,
-        "invalid --max-data-bytes {bytes}: it must be at most {max}, two thirds of \
-         --max-memory-bytes"
-    );
-    Ok(bytes)
-}
-
-/// Parses `--id`: a number, or the name of a StatefulSet's pod. Ordinals start at 0, and node ids
-/// at 1.
-fn parse_id(text: &str) -> Result<u64, &'static str> {
-    let pod = text
-        .rsplit_once('-')
-        .filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
-    let id = match pod {
-        // Reject `node-N`. As a pod's name, `node-1` would mean node 2, but our own file names use
-        // it for node 1, which is probably what the operator means.
-        Some(("node", _)) => {
-            return Err("give the number alone, or rename a StatefulSet called node");
-        }
-        Some((_, ordinal)) => {
-            ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1))
-        }
-        None => text.parse().ok().map(|NodeId(id)| id),
-    };
-    id.ok_or("give a number, or the name of a StatefulSet's pod, such as kv-0")
-}
-
-fn advertise(flag: Option<String>, host: &str, listen: &str) -> Result<String> {
-    let Some(address) = flag else {
-        ensure!(
-            !address::is_wildcard(host),
-            "--host {host} listens on all interfaces: add --advertise HOST:PORT with an address \
-             that other nodes can connect to"
-        );
-        return Ok(listen.to_owned());
-    };
-    let canonical =
-        with_port(&address).with_context(|| format!("--advertise {address:?} is not HOST:PORT"))?;
-    let (host, _) = host_and_port(&canonical);
-    ensure!(
-        !address::is_wildcard(host),
-        "--advertise {address} is a wildcard address: give an address that other nodes can connect \
-         to"
-    );
-    Ok(canonical)
-}
-
-fn host_and_port(canonical: &str) -> (&str, &str) {
-    canonical.rsplit_once(':').unwrap_or_default()
-}
-
-/// Returns the canonical form of `address`, or `None` if it is not a valid `HOST:PORT`.
-fn with_port(address: &str) -> Option<String> {
-    if address.contains(':') { address::parse(address, "") } else { None }
-}
-
-/// Validates the `--http` address, which must not overlap with the main address `listen`.
-fn http_address(address: &str, listen: &str) -> Result<String> {
-    let canonical =
-        with_port(address).with_context(|| format!("--http {address:?} is not ADDR:PORT"))?;
-    let (host, port) = host_and_port(&canonical);
-    let (main_host, main_port) = host_and_port(listen);
-    let hosts_overlap =
-        host == main_host || address::is_wildcard(host) || address::is_wildcard(main_host);
-    ensure!(
-        port != main_port || !hosts_overlap,
-        "--http {address:?} is the node's main port, which already serves HTTP: omit the flag or \
-         choose another port"
-    );
-    Ok(canonical)
-}
-
-/// Parses `--peers` and leaves out this node, so that all nodes can be given the same list. Also
-/// returns the error for the first list item that contradicts this node's id or address.
-fn peers(
-    list: &str,
-    local: NodeId,
-    local_addresses: &[&str],
-) -> Result<(Vec<PeerEntry>, Option<String>)> {
-    let mut peers: Vec<PeerEntry> = Vec::new();
-    let mut outdated = None;
-    // An empty list may come from an unset shell variable, and must not silently start a
-    // single-node cluster.
-    ensure!(
-        address::split_list(list).next().is_some(),
-        "--peers is empty: list the other nodes, or omit the flag for a single-node cluster"
-    );
-    for text in address::split_list(list) {
-        let entry = parse_entry(text).with_context(|| {
-            format!("--peers: invalid entry {text:?}; expected PORT, HOST:PORT or ID=HOST:PORT")
-        })?;
-        if local_addresses.contains(&entry.address.as_str()) {
-            if entry.node.is_some_and(|node| node != local) {
-                outdated.get_or_insert(format!(
-                    "--peers: {text:?} has this node's address but a different id; correct the \
-                     entry or --id"
-                ));
-            }
-            continue;
-        }
-        if entry.node == Some(local) {
-            outdated.get_or_insert(format!(
-                "--peers: {text:?} has this node's id but a different address; correct the entry \
-                 or --id"
-            ));
-            continue;
-        }
-        // Two entries with ids must agree in both the id and the address, or in neither.
-        let contradicts = |other: &PeerEntry| {
-            other
-                .node
-                .zip(entry.node)
-                .is_some_and(|(one, two)| (one == two) != (other.address == entry.address))
-        };
-        ensure!(
-            !peers.iter().any(contradicts),
-            "--peers: {text} contradicts another entry; each node must have one id and one address"
-        );
-        match peers.iter_mut().find(|other| other.address == entry.address) {
-            Some(same) => same.node = same.node.or(entry.node),
-            None => peers.push(entry),
-        }
-    }
-    let nodes = peers.len() + 1;
-    ensure!(
-        nodes <= MAX_MEMBERS,
-        "--peers: the cluster would have {nodes} nodes including this one, but the maximum is \
-         {MAX_MEMBERS}"
-    );
-    Ok((peers, outdated))
-}
-
-fn parse_entry(text: &str) -> Option<PeerEntry> {
-    let (node, address) = match text.split_once('=') {
-        Some((id, address)) => {
-            (Some(id.parse::<NodeId>().ok().filter(|id| *id >= NodeId::MIN)?), address)
-        }
-        None => (None, text),
-    };
-    Some(PeerEntry { node, address: address::parse(address, DEFAULT_HOST)? })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn checked(flags: Flags) -> Result<ServerConfig, String> {
-        ServerConfig::check(flags, 8 << 30).map_err(|error| error.to_string())
-    }
-
-    #[track_caller]
-    fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
-        let message = result.unwrap_err();
-        assert!(message.contains(expected), "{message:?} lacks {expected:?}");
-    }
-
-    fn listing(peers: &str) -> Option<String> {
-        Some(peers.to_owned())
-    }
-
-    fn flags() -> Flags {
-        Flags { peers: listing("9002,9003"), ..Flags::new(1, 9001) }
-    }
-
-    fn with_peers(list: &str) -> Result<Vec<PeerEntry>, String> {
-        checked(Flags { peers: listing(list), ..flags() }).map(|config| config.peers)
-    }
-
-    fn entry(node: Option<u64>, address: &str) -> PeerEntry {
-        PeerEntry { node: node.map(NodeId), address: address.to_owned() }
-    }
-
-    #[test]
-    fn minimal_flags_use_the_defaults() {
-        let config = checked(flags()).unwrap();
-        assert_eq!(config.listen, "127.0.0.1:9001");
-        assert_eq!(config.advertise, "127.0.0.1:9001");
-        assert_eq!(config.data_dir, PathBuf::from("data/node-1"));
-        assert_eq!(config.peers, [entry(None, "127.0.0.1:9002"), entry(None, "127.0.0.1:9003")]);
-        assert_eq!(config.timing.heartbeat, Duration::from_millis(30));
-        assert_eq!(config.timing.election_min, Duration::from_millis(150));
-        assert_eq!(config.timing.election_max, Duration::from_millis(250));
-        assert_eq!(config.snapshot_log_bytes, 64 << 20);
-        assert!(config.fsync);
-    }
-
-    #[test]
-    fn snapshot_log_size_out_of_range_is_rejected() {
-        let bytes = |kib| {
-            checked(Flags { snapshot_log_kib: kib, ..flags() })
-                .map(|config| config.snapshot_log_bytes)
-        };
-        assert_eq!(bytes(64), Ok(64 << 10));
-        assert_eq!(bytes(1 << 30), Ok(1 << 40));
-        for kib in [0, 63, (1 << 30) + 1, u64::MAX] {
-            assert_fails(bytes(kib), &format!("invalid --snapshot-log-kib {kib}:"));
-        }
-    }
-
-    #[test]
-    fn quota_follows_the_memory_and_must_fit_it() {
-        let quota = |memory_bytes, max_data_bytes| {
-            checked(Flags { max_memory_bytes: Some(memory_bytes), max_data_bytes, ..flags() })
-                .map(|config| config.max_data_bytes)
-        };
-        assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);
-        assert_eq!(quota(3 << 30, Some(2 << 30)), Ok(2 << 30));
-        for bytes in [0, 2048] {
-            assert_fails(quota(3 << 30, Some(bytes)), "it must be at least 1048576");
-        }
-        assert_fails(quota(3 << 30, Some((2 << 30) + 1)), "it must be at most 2147483648,");
-    }
-
-    #[test]
-    fn explicit_quota_wins_over_a_measured_memory_limit() {
-        let flags = Flags { max_data_bytes: Some(1 << 30), ..flags() };
-        assert_eq!(ServerConfig::check(flags, 256 << 20).unwrap().max_data_bytes, 1 << 30);
-    }
-
-    #[test]
-    fn peers_are_parsed_in_every_form() {
-        let peers = with_peers("9002, db3:9003 ,4=[::1]:9004,").unwrap();
-        let expected =
-            [entry(None, "127.0.0.1:9002"), entry(None, "db3:9003"), entry(Some(4), "[::1]:9004")];
-        assert_eq!(peers, expected);
-        let repeated = with_peers("9002,db3:9003,127.0.0.1:9002 2=127.0.0.1:9002").unwrap();
-        assert_eq!(repeated, [entry(Some(2), "127.0.0.1:9002"), entry(None, "db3:9003")]);
-    }
-
-    #[test]
-    fn peer_entry_that_contradicts_this_node_is_dropped_and_reported() {
-        for (wrong, error) in
-            [("1=h:9002", "has this node's id"), ("2=9001", "has this node's address")]
-        {
-            let config =
-                checked(Flags { peers: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
-            assert_eq!(config.peers, [entry(None, "127.0.0.1:9002")]);
-            assert!(config.outdated.unwrap().contains(&format!("{wrong:?} {error}")));
-        }
-    }
-
-    #[test]
-    fn empty_peer_list_is_rejected() {
-        for list in ["", " ", ",,"] {
-            assert_fails(with_peers(list), "--peers is empty");
-        }
-        assert_eq!(
-            checked(Flags { peers: None, ..flags() }).map(|config| config.peers),
-            Ok(vec![])
-        );
-    }
-
-    #[test]
-    fn host_may_have_brackets_but_no_port() {
-        let listen = |host: &str| {
-            checked(Flags { host: host.to_owned(), ..flags() }).map(|config| config.listen)
-        };
-        assert_eq!(listen("::1").as_deref(), Ok("[::1]:9001"));
-        assert_eq!(listen("[::1]").as_deref(), Ok("[::1]:9001"));
-        for host in ["", "db1:9001", "http://db1"] {
-            assert_fails(listen(host), &format!("invalid --host {host:?}"));
-        }
-    }
-
-    #[test]
-    fn peer_entry_for_this_node_is_ignored() {
-        for list in ["9001,9002", "127.0.0.1:9001,9002", "1=127.0.0.1:9001,9002"] {
-            assert_eq!(with_peers(list).unwrap(), [entry(None, "127.0.0.1:9002")], "{list}");
-        }
-    }
-
-    #[test]
-    fn invalid_or_contradictory_peers_are_rejected() {
-        for list in
-            ["x", "0", "65536", ":9002", "0=h:9002", "a=h:9002", "::1:9002", "h:9002:", "2=,9003"]
-        {
-            assert_fails(with_peers(list), "invalid entry");
-        }
-        for list in ["2=h:9002,2=h:9003", "2=h:9002,3=h:9002", "h:9002,2=h:9003,2=h:9002"] {
-            assert_fails(with_peers(list), "contradicts another entry");
-        }
-        let many: Vec<String> = (0..31).map(|n| (9100 + n).to_string()).collect();
-        assert_fails(with_peers(&many.join(",")), "would have 32 nodes");
-    }
-
-    #[test]
-    fn wildcard_host_requires_advertise() {
-        for host in ["0.0.0.0", "0", "::", "[::]", "::0", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0"] {
-            let flags = Flags { host: host.to_owned(), ..flags() };
-            assert_fails(checked(flags), "listens on all interfaces");
-        }
-        for reported in ["0.0.0.0:9001", "[::]:9001", "0:9001"] {
-            let flags = Flags { advertise: Some(reported.to_owned()), ..flags() };
-            assert_fails(checked(flags), "is a wildcard address");
-        }
-        let reported = Some("db1:9001".to_owned());
-        let flags_of_all =
-            Flags { host: "::".to_owned(), advertise: reported, insecure: true, ..flags() };
-        let config = checked(flags_of_all).unwrap();
-        assert_eq!((config.listen.as_str(), config.advertise.as_str()), ("[::]:9001", "db1:9001"));
-        let bare = Flags { advertise: Some("9001".to_owned()), ..flags() };
-        assert_fails(checked(bare), "is not HOST:PORT");
-    }
-
-    fn tls_flags() -> ListenFlags {
-        let [cert_file, key_file, trusted_ca_file] =
-            ["crt", "key", "ca"].map(|name| Some(name.into()));
-        ListenFlags { cert_file, key_file, trusted_ca_file, ..ListenFlags::default() }
-    }
-
-    #[test]
-    fn tls_that_would_accept_any_caller_is_rejected() {
-        let tls = ListenFlags { trusted_ca_file: None, ..tls_flags() };
-        assert_fails(checked(Flags { tls, ..flags() }), "--cert-file requires --trusted-ca-file");
-        let tls = ListenFlags { cert_file: None, key_file: None, ..tls_flags() };
-        assert_fails(checked(Flags { tls, ..flags() }), "requires --cert-file");
-    }
-
-    #[test]
-    fn non_loopback_host_requires_tls_or_insecure() {
-        let check = |host: &str, tls: bool, insecure| {
-            let tls = if tls { tls_flags() } else { ListenFlags::default() };
-            let advertise = Some("db1:9001".to_owned());
-            let result =
-                checked(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
-            result.map(|config| (config.tls.cert_file.is_some(), config.is_exposed()))
-        };
-        for host in
-            ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"]
-        {
-            assert_eq!(check(host, false, false), Ok((false, false)), "{host}");
-        }
-        for host in ["0.0.0.0", "0", "::", "10.0.0.1", "db1", "localhost.example.org"] {
-            let error = check(host, false, false).unwrap_err();
-            assert!(error.starts_with(&format!("--host {host} would let the whole network")));
-            assert!(error.contains("--cert-file") && error.contains("--insecure"));
-            for (tls, insecure) in [(true, false), (false, true)] {
-                assert_eq!(check(host, tls, insecure), Ok((tls, insecure)), "{host}");
-            }
-            assert!(check(host, true, true).unwrap_err().contains("stop all nodes"));
-        }
-    }
-
-    #[test]
-    fn inconsistent_timings_are_rejected() {
-        let timed = |heartbeat_ms, election_ms: &str| {
-            checked(Flags { heartbeat_ms, election_ms: election_ms.to_owned(), ..flags() })
-        };
-        assert!(timed(50, "150-151").is_ok());
-        assert_fails(timed(51, "150-151"), "invalid --heartbeat-ms");
-        assert_fails(timed(0, "150-151"), "invalid --heartbeat-ms");
-        assert_fails(timed(u64::MAX, "150-151"), "invalid --heartbeat-ms");
-        assert_fails(timed(10, "150-150"), "MIN must be below MAX");
-        assert_fails(timed(10, "150-60001"), "MIN must be below MAX");
-        assert_fails(timed(10, "150"), "expected MIN-MAX");
-        assert_fails(timed(10, "a-b"), "expected MIN-MAX");
-    }
-
-    #[test]
-    fn http_address_needs_a_separate_port_and_may_be_a_wildcard() {
-        let http = |address: &str| {
-            checked(Flags { http: Some(address.to_owned()), ..flags() }).map(|config| config.http)
-        };
-        assert_eq!(http("0.0.0.0:9101"), Ok(Some("0.0.0.0:9101".to_owned())));
-        for address in ["9101", ":9101", "10.0.0.1:0", "http://10.0.0.1:9101"] {
-            assert_fails(http(address), &format!("{address:?} is not ADDR:PORT"));
-        }
-        for address in ["127.0.0.1:9001", "0.0.0.0:9001"] {
-            assert_fails(http(address), &format!("{address:?} is the node's main port"));
-        }
-    }
-
-    #[test]
-    fn pod_name_stands_for_its_ordinal_plus_one() {
-        assert_eq!(["7", "kv-0", "prod-2-kv-11"].map(parse_id), [Ok(7), Ok(1), Ok(12)]);
-        for wrong in
-            ["kv", "kv-", "kv-a", "-1", "1-2", "node-1", "kv-0.kv", "kv-18446744073709551615"]
-        {
-            assert!(parse_id(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn id_or_port_zero_is_rejected() {
-        assert_fails(checked(Flags { id: 0, ..flags() }), "invalid --id 0");
-        assert_fails(checked(Flags { port: 0, ..flags() }), "invalid --port 0");
-    }
+fn host_of(canonical: &str) -> &str {
+    canonical.rsplit_once(':').map_or("", |(host, _)| host)
 }

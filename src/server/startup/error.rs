@@ -139,9 +139,16 @@ pub enum RunError {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// The cluster uses features that this binary does not support, or another node is running on a
-    /// duplicate of this node's data directory. Or the node's root password cannot take effect.
+    /// duplicate of this node's data directory.
     #[error("{0}")]
     Unfit(String),
+    /// The node has a root password, which would lock out the clients of the cluster's other users.
+    #[error(
+        "this node has a root password, but authentication is off, and the cluster has had users \
+         but has no root. To add root and turn authentication on, start once with \
+         --reset-root-password. To serve without authentication, remove the root password"
+    )]
+    NoRoot,
     /// The cluster has lost committed entries that this node has, and has run on without them.
     #[error(
         "this node has committed writes that the cluster of node {other} lacks, because a member \

@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use kvstore_net::{ListenerKind, Port, PortOptions, resolve};
-use kvstore_tls::{Policy, Role};
+use kvstore_tls::{Credential, Policy, Role};
 
-use super::config::ServerConfig;
+use super::config::{NodeTls, ServerConfig};
 use super::error::StartError;
 use super::loading::LoadingResponder;
 use crate::server::conn::Encryption;
@@ -80,14 +80,17 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
 
 /// Loads this node's credential, if it uses TLS.
 fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
-    let credential = match &config.peer_tls {
-        Some(credential) => Some(credential.clone()),
-        None => {
-            let threads = config.control.threads().clone();
-            config.tls.open(Policy { role: Role::Node, threads, ..Policy::default() })?
+    let credential = match (&config.peer_tls, &config.tls) {
+        (Some(credential), _) => credential.clone(),
+        (None, Some(NodeTls { files, names_users })) => {
+            let (threads, names_users) = (config.control.threads().clone(), *names_users);
+            Credential::open(
+                files,
+                Policy { role: Role::Node, threads, names_users, ..Policy::default() },
+            )?
         }
+        (None, None) => return Ok(Encryption::default()),
     };
-    let Some(credential) = credential else { return Ok(Encryption::default()) };
     credential.log_cas();
     if let Some(warning) = credential.early_start_warning() {
         log::warn!("{warning}");

@@ -1,6 +1,6 @@
 //! Everything that happens before the event loop starts.
 //!
-//! [`config`] validates the command line, and `process` sets up signals and the limit on open
+//! [`config`] has the node's settings, and `process` sets up signals and the limit on open
 //! files. `listen_address` binds the ports before anything is written to disk, and `loading` serves
 //! them while the data directory is loaded. `assembly` then creates the node. `restored` writes a
 //! data directory from existing data.
@@ -13,6 +13,9 @@ mod loading;
 #[cfg(feature = "programs")]
 mod process;
 mod restored;
+mod root_password;
+mod tls_files;
+#[cfg(feature = "programs")]
 mod user_flags;
 
 pub use self::error::{RunError, StartError};
@@ -21,3 +24,4 @@ pub(super) use self::loading::LoadingResponder;
 #[cfg(feature = "programs")]
 pub use self::process::prepare_process;
 pub use self::restored::write_restored;
+pub(crate) use self::root_password::{PasswordError, read_root_hash};

@@ -2,13 +2,11 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, anyhow, bail, ensure};
-use kvstore_cli::read_text;
+use anyhow::{Result, bail, ensure};
 use kvstore_core::time::Duration;
 
-use crate::replica::{UserOptions, hash_password};
-
-const WRONG_LENGTH: &str = "the root password must have 1 to 72 bytes";
+use super::root_password::{PasswordError, read_root_hash, root_hash};
+use crate::replica::UserOptions;
 
 /// The options for passwords and tokens, as the operator has given them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -46,24 +44,20 @@ impl UserFlags {
             Some(cost @ 4..=31) => options.bcrypt_cost = cost,
             Some(cost) => bail!("invalid --bcrypt-cost {cost}: use 4 to 31"),
         }
-        let read = |path: &PathBuf| {
-            read_text(path).map_err(|error| {
-                anyhow!("cannot read --root-password-file {}: {error}", path.display())
-            })
-        };
-        let text = self.root_password_file.as_ref().map(read).transpose()?;
-        match text.as_deref().map(|text| text.trim_end_matches(['\r', '\n'])).or(password) {
-            None => ensure!(
-                !options.resets_root,
-                "--reset-root-password needs the new password: add --root-password-file"
-            ),
-            Some("") => bail!(WRONG_LENGTH),
-            Some(password) => {
-                #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
-                let hash = hash_password(password.as_bytes(), options.bcrypt_cost, rand::random());
-                options.root_hash = Some(hash.map_err(|_| anyhow!(WRONG_LENGTH))?);
+        let read = |path: &PathBuf| match read_root_hash(path, options.bcrypt_cost) {
+            Err(PasswordError::Unreadable(error)) => {
+                bail!("cannot read --root-password-file {}: {error}", path.display())
             }
-        }
+            result => Ok(result?),
+        };
+        options.root_hash = match self.root_password_file.as_ref().map(read) {
+            Some(hash) => Some(hash?),
+            None => password.map(|text| root_hash(text, options.bcrypt_cost)).transpose()?,
+        };
+        ensure!(
+            options.root_hash.is_some() || !options.resets_root,
+            "--reset-root-password needs the new password: add --root-password-file"
+        );
         Ok(options)
     }
 }

@@ -8,7 +8,9 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
+use kvstore::unstable::replica::{
+    ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport,
+};
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, Message,
     PreVoteResponse, RequestVote, RequestVoteResponse,

@@ -26,11 +26,12 @@ const CRATES: &[(&str, &str)] = &[
     ("http", "protocol"),
     ("storage", "core protocol"),
     ("store", "core protocol"),
-    ("client", "core protocol tls net"),
+    // The client uses storage for backup files.
+    ("client", "core protocol tls net storage"),
     ("cli", "core protocol tls process client"),
     ("local-cluster", "core protocol client"),
-    // The commands must not depend on the node or the store. They use storage for backup files.
-    ("commands", "core protocol tls process net http storage client cli"),
+    // The commands must not depend on the node or the store.
+    ("commands", "core protocol tls process net http client cli"),
     ("demo", "core protocol process http client cli local-cluster"),
     ("gateway", "core protocol tls process net http client cli etcd-api"),
     ("etcd-api", ""),
@@ -122,12 +123,13 @@ const IO: &[(&str, &str)] = &[
         "std::fs",
         "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ src/etcd_layout.rs \
          process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs \
-         net/src/owner.rs cli/src/text_file.rs",
+         net/src/owner.rs cli/src/text_file.rs src/embed/certificates.rs src/restore/",
     ),
     (
         "std::net",
         "local-cluster/ crates/net/ server/ client/src/driver/ protocol/src/address.rs crates/tls/ \
-         types/account.rs wire/layout.rs protocol/src/client/ store/src/lease/",
+         types/account.rs wire/layout.rs protocol/src/client/ store/src/lease/ \
+         src/embed/open.rs client/src/shared/local_node.rs",
     ),
     (
         "std::thread",
@@ -137,7 +139,7 @@ const IO: &[(&str, &str)] = &[
     (
         "kvstore_core::time::Clock",
         "src/embed/ server/mod.rs server/handle.rs server/startup/ client/src/driver/ client/src/shared/ \
-         client/src/nonblocking.rs",
+         client/src/nonblocking.rs src/restore/",
     ),
     (
         "mio",

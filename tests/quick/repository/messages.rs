@@ -15,10 +15,8 @@ use crate::layers::sources;
 const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
      crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/api/src \
      etcd/gateway/src";
-/// The files in those folders that belong to one program, or whose flags are in responses to
-/// `kv_client` only.
-const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs etcd/gateway/src/config.rs \
-     etcd/gateway/src/main.rs src/replica/membership/goals.rs crates/storage/src/backup.rs";
+/// The files in those folders that belong to one program.
+const OF_ONE_PROGRAM: &str = "etcd/gateway/src/config.rs etcd/gateway/src/main.rs";
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth \
      --client-crl-file --cacert --cert --key --root-password-file --reset-root-password \

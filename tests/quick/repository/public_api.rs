@@ -68,8 +68,13 @@ impl Item<'_> {
 /// Returns what is wrong with the types that `exports` re-exports from `code` and `protocol`.
 fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
     let exports = items(exports.lines());
-    let all = items(code.lines().chain(protocol.lines()));
-    let protocol = items(protocol.lines());
+    let mut all = items(code.lines());
+    // A type of the client hides a type of the protocol that has the same name.
+    let is_visible =
+        |item: &Item<'_>| !all.iter().any(|own| own.is_type() && own.name() == item.name());
+    let [protocol, visible] =
+        [(); 2].map(|()| Vec::from_iter(items(protocol.lines()).into_iter().filter(is_visible)));
+    all.extend(visible);
     let exports: String =
         exports.iter().filter(|item| item.head.starts_with("pub use")).map(Item::text).collect();
     let public: BTreeSet<&str> = names(&exports).collect();

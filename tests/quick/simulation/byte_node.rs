@@ -6,11 +6,11 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use kvstore::replica::Replica;
-use kvstore::server::conn::Limits;
-use kvstore::server::message_bus::{Encryption, MessageBus};
-use kvstore::server::node::{Node, membership};
-use kvstore::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers};
+use kvstore::unstable::replica::Replica;
+use kvstore::unstable::server::conn::Limits;
+use kvstore::unstable::server::message_bus::{Encryption, MessageBus};
+use kvstore::unstable::server::node::{Node, membership};
+use kvstore::unstable::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
@@ -214,7 +214,7 @@ impl ByteNode {
 
     /// Checks that the connections' resource usage is within its limits.
     fn check_resource_limits(&self) {
-        for resource in kvstore::replica::Transport::resources(&self.node.bus) {
+        for resource in kvstore::unstable::replica::Transport::resources(&self.node.bus) {
             if resource.used > resource.limit {
                 violated!(
                     "limits hold",

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore::replica::Replica;
+use kvstore::unstable::replica::Replica;
 use kvstore_core::raft::test_util::{self, InvariantState};
 use kvstore_core::raft::{AppendResult, InstallResult, Message, Raft, invariants};
 use kvstore_core::types::{BootNumber, LogIndex, Term};

@@ -1,8 +1,8 @@
 //! Message mode: a simplified peer handshake, and the decision whether to accept the link.
 
-use kvstore::replica::Replica;
-use kvstore::server::node::membership;
-use kvstore::server::peers::MembershipView;
+use kvstore::unstable::replica::Replica;
+use kvstore::unstable::server::node::membership;
+use kvstore::unstable::server::peers::MembershipView;
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::replica::{ClientConnection, Replica, Transport};
-use kvstore::server::node::membership;
-use kvstore::server::peers::MembershipView;
+use kvstore::unstable::replica::{ClientConnection, Replica, Transport};
+use kvstore::unstable::server::node::membership;
+use kvstore::unstable::server::peers::MembershipView;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::cluster_version::VersionRange;

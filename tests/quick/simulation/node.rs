@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
-use kvstore::server::conn::Limits;
-use kvstore::server::peers::NodeKey;
+use kvstore::unstable::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
+use kvstore::unstable::server::conn::Limits;
+use kvstore::unstable::server::peers::NodeKey;
 use kvstore_core::raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};

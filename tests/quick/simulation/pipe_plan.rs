@@ -1,7 +1,7 @@
 //! The socket parameters drawn from a seed, and the kinds of socket faults.
 
-use kvstore::replica::{Budget, SnapshotOptions};
-use kvstore::server::conn::Limits;
+use kvstore::unstable::replica::{Budget, SnapshotOptions};
+use kvstore::unstable::server::conn::Limits;
 use kvstore_core::wire::MAX_MEMBERS;
 
 use super::plan::{NetworkConditions, NodeLimits};

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::replica::SnapshotOptions;
+use kvstore::unstable::replica::SnapshotOptions;
 use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;

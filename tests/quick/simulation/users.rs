@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{Completion, Dispatcher};
-use kvstore::replica::{UserOptions, hash_password};
+use kvstore::unstable::replica::{UserOptions, hash_password};
 use kvstore_core::time::Duration;
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::users::{

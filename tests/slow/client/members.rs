@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection, UnknownReason};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
@@ -58,7 +57,7 @@ fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<Stri
     let nodes = FakeNode::cluster(vec![Box::new(leader), Box::new(other)]);
     let options = Options::new(nodes.iter().map(|node| node.address.clone()));
     let client = Client::connect(options.with_timeout(Duration::from_secs(5))).unwrap();
-    client.change_members(change).map(|reply| reply.value)
+    client.change_members(&change.clone().into()).map(|reply| reply.value.message().to_owned())
 }
 
 #[test]

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_protocol::client::{ExportStep, RequestBody, ResponseBody};
 use kvstore_testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
 use kvstore_testkit::writers::Writers;
 use rustix::process::Signal;
@@ -255,11 +256,17 @@ fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
     }
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let client = connect()?;
-    let first = client.export(None)?.value;
+    let fetch = |client: &Client, step| match client.request(RequestBody::Export(step))?.value {
+        ResponseBody::ExportChunk { export, remaining_bytes, chunk } => {
+            Ok::<_, Error>((export, remaining_bytes, chunk.len() as u64))
+        }
+        other => panic!("{other:?}"),
+    };
+    let (export, remaining_bytes, offset) = fetch(&client, ExportStep::Begin)?;
     for _ in 0..3 {
-        client.export(None)?;
+        fetch(&client, ExportStep::Begin)?;
     }
-    let rejected = client.with_timeout(Duration::from_millis(500)).export(None);
+    let rejected = fetch(&client.with_timeout(Duration::from_millis(500)), ExportStep::Begin);
     ensure!(
         matches!(rejected, Err(Error::Rejected { reason: Rejection::Busy, .. })),
         "{rejected:?}"
@@ -271,16 +278,16 @@ fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
     let other = connect()?;
     // A client sends this request only to an endpoint whose node id it knows.
     other.status()?;
-    let next = other.export(Some((first.export, first.chunk.len() as u64)))?.value;
-    ensure!(next.remaining_bytes + next.chunk.len() as u64 == first.remaining_bytes);
+    let (_, left_bytes, chunk_bytes) = fetch(&other, ExportStep::Read { export, offset })?;
+    ensure!(left_bytes + chunk_bytes == remaining_bytes);
     // The node keeps only the latest chunk, so it cannot continue at another offset.
-    let rejected = client.export(Some((first.export, 1000)));
+    let rejected = fetch(&client, ExportStep::Read { export, offset: 1000 });
     ensure!(
         matches!(rejected, Err(Error::Rejected { reason: Rejection::Malformed, .. })),
         "{rejected:?}"
     );
-    client.end_export(first.export)?;
-    ensure!(client.export(None)?.value.export.index > first.export.index);
+    client.request(RequestBody::Export(ExportStep::End { export }))?;
+    ensure!(fetch(&client, ExportStep::Begin)?.0.index > export.index);
     Ok(())
 }
 

@@ -387,7 +387,7 @@ fn directory_of_another_cluster_is_rejected_and_both_sides_log_it() -> Result<()
     check_intruder(
         &mut cluster,
         foreign,
-        &["in cluster", "--data-dir"],
+        &["in cluster", "correct the peer list or directory"],
         &["rejected", "in cluster"],
     )?;
     other.start(2)?;

@@ -7,7 +7,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::unstable::Admin;
 use kvstore::client::{
     Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue,
     NodeId, Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions,
@@ -308,7 +307,7 @@ fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result
     let client = cluster.client()?;
     let watching = client_of(&cluster, &[2], TIMEOUT)?;
     let mut watcher = watching.watch(KeyRange::key("k"), WatchOptions::default())?;
-    client.change_members(&MemberChange::Remove { ids: vec![NodeId(3)], force: true })?;
+    client.change_members(&MemberChange::Remove { ids: vec![NodeId(3)], force: true }.into())?;
     cluster.wait_for_exit(2)?;
     assert_eq!(client.put("k", "1")?.revision, next(&mut watcher)?.revision);
 

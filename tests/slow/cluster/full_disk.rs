@@ -7,7 +7,6 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::unstable::Admin;
 use kvstore_local_cluster::{Cluster, DIRECTORY_PREFIX};
 use kvstore_testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
 use kvstore_testkit::skip;

@@ -355,7 +355,7 @@ fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> R
 #[test]
 fn changes_that_would_stop_the_cluster_are_rejected_with_a_hint() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
-    check_rejected(&cluster, "remove 3", "add --force to proceed")?;
+    check_rejected(&cluster, "remove 3", "to proceed (add --force)")?;
     check_rejected(&cluster, "move 2 127.0.0.1:1", "node 2 is still responding at")?;
     check_rejected(&cluster, "promote 9", "9")?;
     check_rejected(&cluster, "replace 30 2", "there is no node 30")?;

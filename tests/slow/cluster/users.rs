@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use kvstore::client::{Client, Error, KeyRange, Options, StoreError, UnknownReason, WatchOptions};
-use kvstore::replica::hash_password;
+use kvstore::unstable::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::entry::Payload;

@@ -325,7 +325,7 @@ fn run_workload(site: &Site) -> Result<()> {
     })?;
 
     let client = site.cluster.client()?;
-    client.record_backup()?;
+    client.request(kvstore_protocol::client::RequestBody::RecordBackup)?;
     client.renew_lease(client.grant_lease(Duration::from_secs(600))?.value)?;
     client.grant_lease(Duration::from_secs(1))?;
     for counter in ["lease_renewals", "leases_expired", "watch_events"] {

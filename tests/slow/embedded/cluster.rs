@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore::client::NodeId;
-use kvstore::client::unstable::Admin;
 use kvstore::{EmbeddedNode, Ending, NodeErrorKind, NodeOptions};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::setup::{PATIENT, prepared, prepared_with};

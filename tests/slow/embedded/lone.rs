@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kvstore::client::{AuthError, Client, Error, Options, StoreError};
-use kvstore::{EmbeddedNode, Ending, NodeErrorKind, NodeOptions, NodeTls};
+use kvstore::{CertificateRequest, EmbeddedNode, Ending, NodeErrorKind, NodeOptions, NodeTls};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use kvstore_testkit::certificates::certify;
 use kvstore_testkit::setup::{eventually, prepared, run};
@@ -48,6 +48,54 @@ fn another_unix_account_is_served_only_by_an_insecure_node() -> Result<()> {
     let rejected = put_at(options("private"))?;
     assert!(rejected.status != 0 && rejected.stderr.contains("with_insecure"), "{rejected:?}");
     assert_eq!(put_at(options("open").with_insecure())?.status, 0);
+    Ok(())
+}
+
+#[test]
+fn locks_that_are_dropped_just_before_their_node_are_released() -> Result<()> {
+    let directory = TempDir::new()?;
+    for round in 0..4 {
+        let node = start(&directory)?;
+        let client =
+            if round % 2 == 0 { node.client()? } else { Client::connect(node.client_options()?)? };
+        assert_eq!(client.leases()?.value, []);
+        let take = |number| client.try_lock(format!("job{number}"), Duration::from_secs(3_600));
+        let locks = (0..20).map(take).collect::<Result<Vec<_>, _>>()?;
+        drop((locks, client));
+        if round == 2 {
+            node.begin_shutdown();
+            node.wait_until_ended()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn client_reaches_its_node_although_the_advertised_name_does_not_resolve() -> Result<()> {
+    let (directory, ports) = (TempDir::new()?, free_ports(1)?);
+    let file = |name: &str| directory.path().join("certs").join(name);
+    let issue = |host| CertificateRequest::new(file(""), "node").with_hosts([host]).issue();
+    let options = NodeOptions::new(directory.path().join("data"))
+        .with_members(1, [(1, format!("node.invalid:{}", ports[0].number()))])
+        .with_listen_address(ports[0].address())
+        .with_tls(NodeTls::new(file("ca.crt"), file("node.crt"), file("node.key")));
+    let put = || anyhow::Ok(EmbeddedNode::start(options.clone())?.client()?.put("key", "value"));
+    issue("node.invalid")?;
+    put()??;
+    issue("127.0.0.1")?;
+    assert!(matches!(put()?, Err(Error::Unauthenticated(_))));
+    Ok(())
+}
+
+#[test]
+fn healthy_node_serves_without_a_wait_and_errors_have_a_source() -> Result<()> {
+    let directory = TempDir::new()?;
+    let node = start(&directory)?;
+    node.wait_until_serving(TIMEOUT)?;
+    node.wait_until_serving(Duration::ZERO)?;
+    assert!(node.metrics().contains("\nkvstore_has_leader 1\n"));
+    let error = failed_start(NodeOptions::new(directory.path()), NodeErrorKind::DirectoryInUse);
+    assert!(std::error::Error::source(&error).is_some() && !error.to_string().contains("--"));
     Ok(())
 }
 
@@ -224,7 +272,9 @@ fn waits_end_with_the_node_even_if_it_never_serves() -> Result<()> {
     let error = node.wait_until_serving(Duration::from_millis(50)).unwrap_err();
     assert_eq!(error.kind(), NodeErrorKind::TimedOut);
     let reason = || node.wait_until_serving(Duration::ZERO).unwrap_err().to_string();
-    eventually("the reason", || reason().contains("(not bootstrapped)").then_some(()))?;
+    eventually("the reason", || {
+        reason().contains(&format!("waits for the members at {}", ports[1].address())).then_some(())
+    })?;
 
     let context = &mut Context::from_waker(Waker::noop());
     let (mut serving, mut ended) = (pin!(node.serving()), pin!(node.ended()));

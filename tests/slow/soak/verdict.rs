@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::server::config::DEFAULT_ELECTION_MS;
+use kvstore::unstable::server::config::Timing;
 use kvstore_local_cluster::stall_detector::StallDetector;
 use kvstore_local_cluster::{Cluster, LogLine};
 
@@ -115,8 +115,7 @@ fn judge_elections(
     stall_detector: &mut StallDetector,
     seen: &PhaseReport,
 ) -> Result<Elections> {
-    let shortest = DEFAULT_ELECTION_MS.split('-').next().context("a shortest election timeout")?;
-    let excuse = Duration::from_millis(shortest.parse()?) / 2;
+    let excuse = Timing::default().election_min / 2;
     let lines = cluster.lines_since(seen.began, |line| line.contains("election started"));
     let lines: Vec<LogLine> = lines.into_iter().filter(|line| line.at < seen.ended).collect();
     let mut unexcused = 0;

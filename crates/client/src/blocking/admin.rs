@@ -1,33 +1,22 @@
 //! The calls with which this project's programs administer a cluster.
 
+use std::io::Write;
+
 use bytes::Bytes;
-use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_protocol::client::journal::{Journal, JournalRequest};
 use kvstore_protocol::client::load::LoadReports;
 use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{
-    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
-    Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
-    UsagePage,
+    HistoryInfo, LeasedKeysPage, NodeStatus, Operation, Outcome, QuotaStatus, RequestBody,
+    ResponseBody, Roster, SessionInfo, UsageCursor, UsagePage,
 };
 use kvstore_protocol::hello::MemberAddress;
 
 use super::Client;
 use crate::core::{Reply, Result};
-use crate::operations::{NodeView, part};
-
-/// One chunk of a backup, as returned by [`Admin::export`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExportChunk {
-    /// The export that the chunk belongs to.
-    pub export: ExportId,
-    /// The number of bytes of the file that follow this chunk.
-    pub remaining_bytes: u64,
-    /// A part of the backup file. The last chunk is the SHA-256 of all earlier ones.
-    pub chunk: Bytes,
-}
+use crate::operations::{Backup, BackupError, BackupOptions, Destination, NodeView, part};
 
 /// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so
 /// they are **not stable**.
@@ -40,6 +29,11 @@ pub trait Admin {
     fn write(&self, operation: Operation) -> Result<Reply<Outcome>> {
         let client = self.client();
         client.block_on(client.0.write(operation))
+    }
+
+    /// Sends any request that is not a write, and returns its response.
+    fn request(&self, body: RequestBody) -> Result<Reply<ResponseBody>> {
+        call(self.client(), body, Some)
     }
 
     /// Returns the status of the first endpoint that responds.
@@ -66,12 +60,6 @@ pub trait Admin {
         self.client().0.shared().lock().driver.dispatcher.members()
     }
 
-    /// Returns the leader's view of the cluster's members.
-    fn members(&self) -> Result<Reply<MemberList>> {
-        let client = self.client();
-        client.block_on(client.0.members())
-    }
-
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be
     /// out of date.
     fn roster(&self) -> Result<Reply<Roster>> {
@@ -91,31 +79,6 @@ pub trait Admin {
         let request = JournalRequest::ReadAs { name, password, caller: Caller::NONE };
         let take = part!(ResponseBody::Journal(journal) => journal);
         call(self.client(), RequestBody::Journal(request), take)
-    }
-
-    /// Requests a membership change, and returns a message for the operator about its effect or the
-    /// next step.
-    ///
-    /// The call returns once the request is committed to the log. The leader then carries out the
-    /// change in the background. Requesting a state that the cluster is already in is not an error.
-    /// If you repeat the replacement of a lost data directory while the new node is down, the new
-    /// directory is replaced too.
-    ///
-    /// # Errors
-    /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For
-    /// other errors, see [`Error::is_definite`](crate::Error::is_definite).
-    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>> {
-        let client = self.client();
-        client.block_on(client.0.change_members(change))
-    }
-
-    /// Transfers leadership to node `to`, and returns once that node is the leader.
-    ///
-    /// # Errors
-    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the
-    /// transfer.
-    fn transfer(&self, to: NodeId) -> Result<Reply<()>> {
-        call(self.client(), RequestBody::Transfer { to }, part!(ResponseBody::Transferred => ()))
     }
 
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client
@@ -153,37 +116,15 @@ pub trait Admin {
         call(self.client(), RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id))
     }
 
-    /// Fetches a chunk of a backup, which is a snapshot in etcd's format.
-    ///
-    /// Pass `None` in the first call. After that, pass the export of the previous chunk and the
-    /// number of bytes received so far.
-    ///
-    /// Only the node that sent the previous chunk can continue. If that node has cancelled the
-    /// export, the call fails with [`Malformed`](crate::Rejection::Malformed). If it refuses
-    /// connections, the call fails after about five seconds. In both cases, start again with
-    /// `None`.
-    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>> {
-        let step = position
-            .map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
-        let take = part!(
-            ResponseBody::ExportChunk { export, remaining_bytes, chunk }
-                => ExportChunk { export, remaining_bytes, chunk }
-        );
-        call(self.client(), RequestBody::Export(step), take)
-    }
-
-    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30
-    /// seconds.
-    fn end_export(&self, export: ExportId) -> Result<Reply<()>> {
-        let body = RequestBody::Export(ExportStep::End { export });
-        call(self.client(), body, part!(ResponseBody::ExportEnded => ()))
-    }
-
-    /// Reports that a whole backup has been stored safely. The node that responds exports the time
-    /// as `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup
-    /// as failed.
-    fn record_backup(&self) -> Result<Reply<()>> {
-        call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
+    /// Writes a [backup](Client::backup) to `out`. It cannot start again, so it fails with
+    /// [`BackupError::Interrupted`] as soon as its node does.
+    fn stream_backup(
+        &self,
+        out: &mut (dyn Write + Send),
+        options: &BackupOptions,
+    ) -> Result<Reply<Backup>, BackupError> {
+        let client = self.client();
+        client.block_on(client.0.save_backup(Destination::Stream(out), options))
     }
 
     /// Returns the first reachable endpoint's load reports whose numbers are above `after`. Pass

@@ -113,6 +113,13 @@ impl Lease {
         self.0.client.shared().block_on(self.0.wait_ended(timeout))
     }
 
+    /// Waits up to `timeout` until the lease can no longer be relied on, and returns whether that is
+    /// so. See [`AsyncLease::wait_lost`].
+    #[must_use]
+    pub fn wait_lost(&self, timeout: Duration) -> bool {
+        self.0.client.shared().block_on(self.0.wait_lost(timeout))
+    }
+
     /// Revokes the lease, and waits for the result. See [`AsyncLease::revoke`].
     pub fn revoke(self) -> Result<()> {
         Arc::clone(self.0.client.shared()).block_on(self.0.revoke())

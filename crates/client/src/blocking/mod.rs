@@ -3,19 +3,23 @@
 mod admin;
 mod handles;
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvstore_core::types::{ClientId, LeaseId, Revision};
+use kvstore_core::types::{ClientId, LeaseId, NodeId, Revision};
 use kvstore_protocol::client::{
     HistoryInfo, KeyRange, KeyValue, LeaseInfo, Range, RangeResult, Txn, TxnResult,
 };
 use kvstore_tls::Credential;
 
-pub use self::admin::{Admin, ExportChunk};
+pub use self::admin::Admin;
 pub use self::handles::{Lease, Lock, Mirror, Observer, Scan, Watcher};
 use super::core::{Error, Reply, Result, WatchOptions, WriteId};
-use super::operations::{AsyncClient, Comparison, Consistency, Deadline, Options};
+use super::operations::{
+    AsyncClient, Backup, BackupError, BackupOptions, Comparison, Consistency, Deadline,
+    Destination, MemberChange, Members, Options, PendingChange, Update,
+};
 use super::shared::Mode;
 
 /// Defines methods that block on the [`AsyncClient`] method of the same name. `-> T` stands for
@@ -131,6 +135,27 @@ impl Client {
         fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
         /// Lists the ids of all leases.
         fn leases() -> Vec<LeaseId>;
+        /// Returns the leader's view of the cluster's members.
+        fn members() -> Members;
+        /// Requests a change of the members.
+        fn change_members(change: &MemberChange) -> PendingChange;
+        /// Transfers the leadership to the voter `to`.
+        fn transfer_leadership(to: NodeId) -> ();
+    }
+
+    /// Waits until a change of the members is complete. See [`AsyncClient::wait_for_change`].
+    pub fn wait_for_change(&self, pending: PendingChange, deadline: &Deadline) -> Result<()> {
+        self.block_on(self.0.wait_for_change(pending, deadline))
+    }
+
+    /// Saves all keys, leases and users in the file `path`. See [`AsyncClient::backup`].
+    #[expect(clippy::needless_pass_by_value, reason = "the async call takes the same arguments")]
+    pub fn backup(
+        &self,
+        path: impl AsRef<Path>,
+        options: BackupOptions,
+    ) -> Result<Reply<Backup>, BackupError> {
+        self.block_on(self.0.save_backup(Destination::File(path.as_ref()), &options))
     }
 
     /// Replaces the value of `key` by the result of `change`, which may run several times. See
@@ -141,6 +166,16 @@ impl Client {
         change: impl FnMut(Option<&[u8]>) -> Option<V>,
     ) -> Result<Reply<Option<V>>> {
         self.block_on(self.0.update(key, change))
+    }
+
+    /// Updates `key` with a function that can also delete it, or fail. See
+    /// [`AsyncClient::try_update`].
+    pub fn try_update<V: AsRef<[u8]>, E: From<Error>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Option<&[u8]>) -> Result<Update<V>, E>,
+    ) -> Result<Reply<Update<V>>, E> {
+        self.block_on(self.0.try_update(key, change))
     }
 
     /// Keeps a local copy of the keys that start with `prefix`. See [`AsyncClient::mirror`].

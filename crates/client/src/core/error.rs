@@ -90,7 +90,7 @@ pub enum Error {
     /// in the same way, since it cannot know which cluster is meant.
     #[error(
         "the endpoints belong to different clusters: {}. Correct the endpoints, or stop the node \
-         that started without its data or from an old copy",
+         that started without its data or from an old copy, and then connect again",
         describe_clusters(.addresses, .clusters)
     )]
     #[non_exhaustive]
@@ -172,7 +172,7 @@ pub enum Error {
     #[error("the lock was not acquired before the deadline")]
     LockTimedOut,
     /// The wait for a lock was [cancelled](crate::Deadline::cancel).
-    #[error("the wait for the lock was cancelled")]
+    #[error("the wait was cancelled")]
     Cancelled,
     /// A value was [read as text](crate::AsyncClient::get_text), but is not UTF-8.
     #[error("the value of \"{}\" is not UTF-8: read it as bytes", .key.escape_ascii())]

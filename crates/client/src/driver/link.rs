@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
@@ -62,6 +62,8 @@ pub(super) struct Dialler {
     tokens: u32,
     /// The key and certificate for new connections, or `None` for plain TCP.
     pub(super) tls: Option<Credential>,
+    /// A `HOST:PORT`, and the address to dial in its place.
+    pub(super) known_address: Option<(String, SocketAddr)>,
 }
 
 /// A dial, or the connection that it opened. Dropping it closes the connection.
@@ -100,13 +102,30 @@ struct Open {
     give_up_at: Instant,
 }
 
+/// Returns the addresses at which this machine reaches its own `listener`.
+fn addresses_of(listener: SocketAddr) -> Vec<SocketAddr> {
+    let [v4, v6] = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]
+        .map(|ip| SocketAddr::new(ip, listener.port()));
+    match listener.ip() {
+        ip if !ip.is_unspecified() => vec![listener],
+        IpAddr::V4(_) => vec![v4],
+        // Many containers can listen on `[::]`, but have no IPv6 loopback address.
+        IpAddr::V6(_) => vec![v6, v4],
+    }
+}
+
 impl Dialler {
     pub(super) fn new(registration: Registration, tls: Option<Credential>) -> Self {
-        Self { registration, tokens: 0, tls }
+        Self { registration, tokens: 0, tls, known_address: None }
     }
 
     /// Starts dialling a `HOST:PORT`.
     pub(super) fn dial(&mut self, name: String, now: Instant) -> io::Result<Link> {
+        let known = self.known_address.as_ref().filter(|(known, _)| *known == name);
+        if let Some((_, listener)) = known {
+            let tries = first_tries(&addresses_of(*listener));
+            return self.connect(name, tries, now);
+        }
         if let Ok(address) = name.parse() {
             return self.connect(name, first_tries(&[address]), now);
         }

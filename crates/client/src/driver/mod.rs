@@ -14,6 +14,7 @@ mod network;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
@@ -132,6 +133,12 @@ impl Driver {
             finished: VecDeque::new(),
             next_certificate_check: Instant::ZERO,
         }
+    }
+
+    /// Makes each dial of `name` go to `address`, without a lookup. A certificate must still be valid
+    /// for `name`.
+    pub(crate) fn set_known_address(&mut self, name: String, address: SocketAddr) {
+        self.dialler.known_address = Some((name, address));
     }
 
     /// Returns the key and certificate for new connections.

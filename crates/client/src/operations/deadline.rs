@@ -1,4 +1,4 @@
-//! The limit on a wait for a lock.
+//! The limit on a wait for a lock, or for a change of the members.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -11,8 +11,8 @@ use slab::Slab;
 use super::AsyncClient;
 use crate::core::{Error, Result};
 
-/// When to stop waiting for a lock or an election: at a given time, or once any thread cancels the
-/// wait.
+/// When to stop waiting for a lock, an election or a change of the members: at a given time, or
+/// once any thread cancels the wait.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -69,11 +69,12 @@ impl Deadline {
         }
     }
 
-    /// Runs `work`, and drops it if the deadline comes first.
+    /// Runs `work`, and drops it if the deadline comes first. Then fails with `timed_out`.
     pub(super) async fn limit<T>(
         &self,
         client: &AsyncClient,
         work: impl Future<Output = Result<T>>,
+        timed_out: Error,
     ) -> Result<T> {
         let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
         let subscription = Subscription { deadline: self, key };
@@ -86,7 +87,7 @@ impl Deadline {
             if subscription.replace(context.waker().clone()).is_none() {
                 Poll::Ready(Err(Error::Cancelled))
             } else if timer.as_mut().poll(context).is_ready() {
-                Poll::Ready(Err(Error::LockTimedOut))
+                Poll::Ready(Err(timed_out.clone()))
             } else {
                 work.as_mut().poll(context)
             }

@@ -10,6 +10,7 @@ use kvstore_protocol::client::{
 
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;
+use crate::core::leases::LeaseStatus;
 use crate::core::{Pager, Reply, Result};
 use crate::shared::State;
 
@@ -145,13 +146,31 @@ impl AsyncLease {
     /// Waits up to `timeout` for the lease to end, and returns whether it has. A lease counts as
     /// ended once a renewal finds that it has expired or was revoked, or that its cluster was
     /// [replaced](crate::Error::ClusterReplaced). A client that cannot reach the cluster never
-    /// finds out, so use [`AsyncLease::deadline`] to decide whether the lease can be relied on.
+    /// finds out, so use [`wait_lost`](Self::wait_lost) to learn when not to rely on the lease.
     pub async fn wait_ended(&self, timeout: Duration) -> bool {
         let check = |state: &mut State| {
             state.driver.dispatcher.leases.status(self.renewal).is_stopped.then_some(())
         };
         let until = self.client.now() + timeout;
         self.client.shared().wait(&[self.renewal], until, check).await.is_some()
+    }
+
+    /// Waits up to `timeout` until the lease can no longer be relied on, and returns whether that is
+    /// so: it has [ended](Self::wait_ended), or its [deadline](Self::deadline) has passed.
+    /// `Duration::MAX` waits forever. Unlike those of a lock, the renewals continue afterwards, and
+    /// one may still show that the lease has survived.
+    pub async fn wait_lost(&self, timeout: Duration) -> bool {
+        let until = self.client.now() + timeout;
+        loop {
+            let LeaseStatus { deadline, is_stopped, .. } =
+                *self.client.shared().lock().driver.dispatcher.leases.status(self.renewal);
+            let now = self.client.now();
+            let is_lost = is_stopped || deadline <= now;
+            if is_lost || until <= now {
+                return is_lost;
+            }
+            self.wait_ended(until.min(deadline).since(now)).await;
+        }
     }
 
     /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result.

@@ -114,7 +114,7 @@ impl AsyncClient {
         let acquire = async {
             AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await
         };
-        deadline.limit(self, acquire).await
+        deadline.limit(self, acquire, Error::LockTimedOut).await
     }
 
     /// Does the same as [`AsyncClient::campaign`] with an existing lease, which ends when the lock
@@ -134,7 +134,7 @@ impl AsyncClient {
         let value = value.as_ref();
         let acquire =
             async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await };
-        deadline.limit(self, acquire).await
+        deadline.limit(self, acquire, Error::LockTimedOut).await
     }
 
     /// Returns the leader of the election `name`, or `None` if there is no candidate. The pair has

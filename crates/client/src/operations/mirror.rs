@@ -41,8 +41,9 @@ impl AsyncClient {
         let local = Arc::new(LocalCopy { client, keys, id: watcher.id.into(), state });
         let mirror = AsyncMirror { copy: Arc::clone(&local), dropped: Deadline::never() };
         let dropped = mirror.dropped.clone();
-        let follow = async move {
-            let Err(error) = dropped.limit(&local.client, local.follow(watcher)).await;
+        let follow = async move || {
+            let Err(error) =
+                dropped.limit(&local.client, local.follow(watcher), Error::TimedOut).await;
             local.change(|state| *state = State { snapshot: Err(error), is_connected: false });
         };
         let started = self.shared().spawn("kv-client-mirror", follow);

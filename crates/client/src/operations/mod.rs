@@ -12,6 +12,7 @@ macro_rules! part {
 }
 pub(crate) use part;
 
+mod backup;
 mod deadline;
 mod leases;
 mod locks;
@@ -36,17 +37,21 @@ use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody};
 use kvstore_tls::Credential;
 
+pub(crate) use self::backup::Destination;
+pub use self::backup::{Backup, BackupError, BackupOptions, BackupProgress};
 pub use self::deadline::Deadline;
 pub use self::leases::AsyncLease;
 pub use self::locks::{AsyncLock, AsyncObserver};
+pub use self::members::{Member, MemberChange, MemberGoal, MemberRole, Members, PendingChange};
 pub use self::mirror::{AsyncMirror, MirrorSnapshot};
 pub use self::ranges::AsyncScan;
 pub use self::statuses::NodeView;
+pub use self::update::Update;
 pub use self::watches::AsyncWatcher;
 use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
 use super::core::{Error, Pager, Reply, Result, WriteId};
 use super::driver::Driver;
-use super::shared::{Handle, Mode, Shared};
+use super::shared::{Handle, LocalNode, Mode, Shared};
 
 /// The settings for [`AsyncClient::connect`] and [`Client::connect`](super::Client::connect).
 #[derive(Clone, Debug)]
@@ -71,6 +76,8 @@ pub struct Options {
     pub tls: Option<Credential>,
     /// The name and the password of the client's user. See [`with_user`](Self::with_user).
     pub user: Option<(String, Secret)>,
+    /// The node in this process that has created these options.
+    pub(crate) local_node: Option<LocalNode>,
 }
 
 impl Options {
@@ -78,7 +85,7 @@ impl Options {
     /// That is enough for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None }
+        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None, local_node: None }
     }
 
     /// Sets the time limit for each call, including retries and failover.
@@ -201,8 +208,8 @@ impl AsyncClient {
     }
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
-        let Options { endpoints, timeout, tls, user } = options;
-        let handle = Arc::new(Handle::new(&endpoints, tls, mode)?);
+        let Options { endpoints, timeout, tls, user, local_node } = options;
+        let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
         if let Some((name, password)) = user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
             handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());

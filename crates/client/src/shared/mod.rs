@@ -8,6 +8,7 @@
 //! called or dropped while the lock is held.
 
 pub(crate) mod clock;
+mod local_node;
 mod polling;
 mod waiter;
 
@@ -23,6 +24,8 @@ use kvstore_tls::Credential;
 use rustc_hash::FxHashMap;
 
 use self::clock::{Clock, SUSPEND_CHECK_INTERVAL};
+pub use self::local_node::LocalNode;
+use self::local_node::Unfinished;
 pub(super) use self::polling::Mode;
 use self::polling::Poller;
 pub(super) use self::waiter::Waiter;
@@ -57,7 +60,9 @@ pub(super) struct State {
     results: FxHashMap<CallId, CallResult>,
     /// The grants and revocations of leases that continue without a future, each with its client's
     /// timeout.
-    detached: FxHashMap<CallId, Duration>,
+    detached: FxHashMap<CallId, (Duration, Option<Unfinished>)>,
+    /// The node that waits for those calls before it stops.
+    local_node: Option<LocalNode>,
     waiters: Waiters,
     poller: Poller,
     /// Whether the last client has been dropped.
@@ -77,11 +82,21 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the endpoints are invalid, or the process is out of file descriptors or threads.
-    pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self> {
+    pub(super) fn new(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        local_node: Option<LocalNode>,
+        mode: Mode,
+    ) -> Result<Self> {
         let (poller, registration) =
             Poller::new(mode).map_err(|error| Error::out_of_resources("open a socket", &error))?;
+        let mut driver = Driver::connect(endpoints, tls, registration)?;
+        if let Some(node) = &local_node {
+            driver.set_known_address(node.name.clone(), node.listener);
+        }
         let shared = Arc::new(Shared(Mutex::new(State {
-            driver: Driver::connect(endpoints, tls, registration)?,
+            driver,
+            local_node,
             clock: Clock::start(),
             next_turn: Instant::MAX,
             turns: 0,
@@ -196,7 +211,7 @@ impl State {
     /// grants is revoked within `timeout`, because no caller will learn the lease's id.
     pub(super) fn detach(&mut self, call: CallId, timeout: Duration) {
         match self.take_result(call) {
-            None => _ = self.detached.insert(call, timeout),
+            None => self.continue_detached(call, timeout),
             Some(Ok(Completion {
                 value: ResponseBody::Written { outcome: Outcome::LeaseGranted { id, .. }, .. },
                 ..
@@ -210,7 +225,12 @@ impl State {
         let now = self.now();
         let revoke = Operation::RevokeLease { id };
         let call = self.driver.dispatcher.begin_write(now, now + timeout, revoke, None);
-        self.detached.insert(call, timeout);
+        self.continue_detached(call, timeout);
+    }
+
+    fn continue_detached(&mut self, call: CallId, timeout: Duration) {
+        let unfinished = self.local_node.as_ref().map(LocalNode::begin_revocation);
+        self.detached.insert(call, (timeout, unfinished));
     }
 
     /// Takes the next revision of `watch`. If that frees enough buffer space, lets the node send
@@ -232,7 +252,8 @@ impl State {
         while let Some((call, result)) = self.driver.next_finished() {
             self.results.insert(call, result);
             self.waiters.notify(call);
-            if let Some(timeout) = self.detached.remove(&call) {
+            // A grant counts as unfinished until its revocation does.
+            if let Some((timeout, _unfinished)) = self.detached.remove(&call) {
                 self.detach(call, timeout);
                 // `detach` may have started a revocation, which needs another turn to be sent.
                 self.next_turn = now;

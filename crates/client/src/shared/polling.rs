@@ -142,16 +142,16 @@ impl Shared {
         }
     }
 
-    /// Runs `future` like [`block_on`](Self::block_on), on a new thread called `name`.
+    /// Runs `work` like [`block_on`](Self::block_on), on a new thread called `name`.
     pub(crate) fn spawn(
         self: &Arc<Self>,
         name: &str,
-        future: impl Future<Output = ()> + Send + 'static,
+        work: impl AsyncFnOnce() + Send + 'static,
     ) -> io::Result<()> {
         let shared = Arc::clone(self);
         thread::Builder::new()
             .name(name.to_owned())
-            .spawn(move || shared.block_on(future))
+            .spawn(move || shared.block_on(work()))
             .map(drop)
     }
 

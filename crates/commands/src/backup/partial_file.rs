@@ -6,7 +6,6 @@ use std::{fs, io, thread};
 
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
-use kvstore_storage::{BackupError, BackupWriter, FileDisk};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -27,8 +26,7 @@ impl PartialFile {
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             if let Some(signal) = signals.forever().next() {
-                // Hold the lock until the process exits, so that the main thread cannot create
-                // another unfinished file after the cleanup.
+                // Hold the lock until the process exits, so that the download cannot continue.
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
                 // If the file has already been renamed to its final name, there is nothing to
                 // remove.
@@ -41,19 +39,8 @@ impl PartialFile {
         Ok(leftover)
     }
 
-    /// Creates the unfinished file of the backup `name`, and records its path for removal on a
-    /// signal. A signal that arrives meanwhile is handled only after the path is recorded, so the
-    /// file cannot be left behind.
-    pub(super) fn begin(
-        &self,
-        disk: FileDisk,
-        name: &str,
-        may_replace: bool,
-    ) -> Result<BackupWriter, BackupError> {
-        let mut path = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *path = None;
-        let writer = BackupWriter::begin(disk, name, may_replace)?;
-        *path = Some(writer.path().into());
-        Ok(writer)
+    /// Records the path to remove on a signal.
+    pub(super) fn set(&self, path: Option<PathBuf>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = path;
     }
 }

@@ -10,20 +10,19 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coordination::is_closed;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
 use kvstore_client::unstable::Admin;
 use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore_client::{Client, Consistency, Error, Options, Rejection};
+use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_process::stdin;
 use kvstore_protocol::client::{
     DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Range, Txn,
 };
-use kvstore_storage::BackupError;
 use serde_json::json;
 
 use crate::arguments::coordination::PutLease;
@@ -34,7 +33,7 @@ use crate::backup::{self, Target};
 use crate::newcomer::Newcomer;
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
-use crate::{ClientSettings, Failure, bench, events, goal, members, names, view};
+use crate::{ClientSettings, Failure, bench, events, members, names, view};
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;
@@ -146,7 +145,7 @@ impl Runner<'_> {
             ClientCommand::Backup { file, force } => self.backup(file, *force),
             ClientCommand::Transfer { id } => {
                 let to = names::resolve(&self.client, id)?;
-                done(self.output.done(&self.client.transfer(to)?))
+                done(self.output.done(&self.client.transfer_leadership(to)?))
             }
             ClientCommand::Session(SessionCommand::List) => {
                 done(self.output.sessions(&self.client.sessions()?))
@@ -182,9 +181,7 @@ impl Runner<'_> {
         match backup::make(&self.client, &target) {
             // The program that reads the backup closed the pipe, and is expected to print
             // its reason. Print nothing here, but exit with a failure status.
-            Err(Failure::Backup(BackupError::File { cause, .. }))
-                if cause.kind() == ErrorKind::BrokenPipe =>
-            {
+            Err(Failure::BackupOutput(cause)) if cause.kind() == ErrorKind::BrokenPipe => {
                 Ok(NOT_DONE)
             }
             backup => done(self.output.snapshot(&backup?)),
@@ -246,7 +243,7 @@ impl Runner<'_> {
 
     fn list_members(&mut self) -> Result<u8, Failure> {
         let reply = self.client.members()?;
-        done(self.output.members(&reply, &reply.value.names))
+        done(self.output.members(&reply))
     }
 
     /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit
@@ -254,9 +251,11 @@ impl Runner<'_> {
     /// that it cannot complete.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
         let limit = if waits { self.settings.timeout } else { Some(self.options.timeout) };
-        let deadline = limit.map(|limit| Instant::now() + limit);
+        let deadline = limit.map_or_else(Deadline::never, Deadline::after);
         let newcomer = Newcomer::of(change, &self.client)?;
-        let mut reply = self.client.change_members(change)?;
+        let recorded = self.client.change_members(&change.clone().into())?;
+        let mut pending = None;
+        let mut reply = recorded.map(|change| pending.insert(change).message().to_owned());
         // Ignore a failure to list the members. The change is already committed, so only the advice
         // is lost.
         if let Some(advice) = newcomer
@@ -271,8 +270,10 @@ impl Runner<'_> {
                 self.output.members_changed(&reply).and_then(|()| self.output.flush()),
             )?;
         }
-        if waits || matches!(change, MemberChange::Remove { .. }) {
-            goal::wait_for(&mut self.client, change, reply.index, deadline)?;
+        if let Some(pending) =
+            pending.filter(|_| waits || matches!(change, MemberChange::Remove { .. }))
+        {
+            members::wait_for(&self.client, pending, &deadline)?;
         }
         if self.settings.json { done(self.output.members_changed(&reply)) } else { Ok(DONE) }
     }

@@ -15,12 +15,10 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore_cli::{print_error, shell_word, status_json, write_table};
-use kvstore_client::{Error, Rejection, Reply, WriteId};
+use kvstore_client::{Error, Members, Rejection, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
-use kvstore_protocol::client::{
-    KeyValue, MemberList, MemberNames, RangeResult, SessionInfo, StoreError,
-};
+use kvstore_protocol::client::{KeyValue, RangeResult, SessionInfo, StoreError};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
@@ -152,15 +150,11 @@ impl Output {
     }
 
     /// Prints the member list.
-    pub(crate) fn members(
-        &mut self,
-        reply: &Reply<MemberList>,
-        names: &MemberNames,
-    ) -> io::Result<()> {
+    pub(crate) fn members(&mut self, reply: &Reply<Members>) -> io::Result<()> {
         if self.json {
-            self.object(members::json(reply, names))
+            self.object(members::json(reply))
         } else {
-            members::print(&reply.value, names, &mut self.out)
+            members::print(&reply.value, &mut self.out)
         }
     }
 
@@ -309,11 +303,9 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
         Failure::Output(_) => (3, "output"),
         Failure::Input(_) => (2, "input"),
         Failure::Place(_) => (2, "invalid"),
-        Failure::Backup(_)
-        | Failure::Damaged(_)
-        | Failure::Overtaken
-        | Failure::Torn
-        | Failure::Signals(_) => (4, "backup"),
+        Failure::Backup(_) | Failure::BackupOutput(_) | Failure::Torn | Failure::Signals(_) => {
+            (4, "backup")
+        }
     }
 }
 

@@ -43,6 +43,11 @@ impl ThreadGroup {
         Self(Arc::new(Shared { prefix, on_panic, ..Shared::default() }))
     }
 
+    /// Returns the start of the names of this group's threads.
+    pub fn prefix(&self) -> &str {
+        &self.0.prefix
+    }
+
     /// Runs `work` on a new thread. Linux shows only the first 15 bytes of the prefix and `name`.
     ///
     /// # Errors

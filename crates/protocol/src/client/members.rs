@@ -12,6 +12,12 @@ use super::names::MemberNames;
 use super::status::Warning;
 use crate::limited_fields::Line;
 
+/// The words with which a rejection advises to set `force` in [`MemberChange::Remove`]. A rejection is
+/// only text, so a program that has its own name for this looks for them.
+pub const FORCE_ADVICE: &str = "force the removal";
+/// The words with which a rejection advises to give the address of a new node.
+pub const ADDRESS_ADVICE: &str = "with the new node's address";
+
 /// A requested membership change. The leader records the desired result in the configuration, and
 /// then carries out the change in steps.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -42,7 +42,9 @@ pub use limits::{
     DEFAULT_MAX_LEASES, KEY_BYTES_PER_WATCH, MAX_LEASE_TTL_MS, MAX_LISTED_LEASES, MAX_TXN_DEPTH,
     MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
 };
-pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
+pub use members::{
+    ADDRESS_ADVICE, FORCE_ADVICE, MemberChange, MemberInfo, MemberList, Roster, SeenMembers,
+};
 pub use names::MemberNames;
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,

@@ -2,7 +2,7 @@ use std::io::ErrorKind;
 use std::net::TcpStream;
 
 use kvstore_client::unstable::Admin;
-use kvstore_client::{Client, Consistency, Error, Options};
+use kvstore_client::{Client, Consistency, Error, LeaseId, Options};
 use kvstore_test_cluster::TestCluster;
 
 use crate::{SHORT, TestResult};
@@ -63,7 +63,7 @@ fn client_sees_only_its_own_proxies_and_is_cut_off_alone() -> TestResult {
     let follower = cluster.leader().0 as usize % 3;
     let learner = Client::connect(Options::new([&endpoints[follower]]))?;
     learner.put("key", "first")?;
-    let listed = learner.members()?.value.members.into_iter().map(|it| it.record.address);
+    let listed = learner.members()?.value.members.into_iter().map(|it| it.address);
     let in_status = learner.status()?.value.members.into_iter().map(|it| it.address);
     let known = learner.known_nodes().into_iter().map(|it| it.address);
     let mut seen = Vec::from_iter(listed.chain(in_status).chain(known));
@@ -96,5 +96,34 @@ fn write_whose_response_is_lost_is_applied_once() -> TestResult {
     unlucky.heal();
     assert!(unlucky.with_write_id(id).put("key", "value")?.cached);
     assert_eq!(other.get_pair("key")?.value.map(|pair| pair.version), Some(1));
+    Ok(())
+}
+
+#[test]
+fn write_that_the_store_rejects_does_not_use_up_the_lost_response() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    client.lose_next_write_response();
+    assert!(matches!(client.revoke_lease(LeaseId(7)), Err(Error::Store(_))));
+    assert!(client.with_timeout(SHORT).put("key", "value").is_err());
+    client.wait_until_cut_off();
+    Ok(())
+}
+
+#[test]
+fn next_cluster_takes_other_ports() {
+    let endpoints = || TestCluster::start(1).client().options().endpoints;
+    assert_ne!(endpoints(), endpoints());
+}
+
+#[test]
+fn lease_is_lost_at_its_deadline_if_its_client_is_cut_off() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    let [short, long] = [1, 3_600].map(|ttl| client.lease(std::time::Duration::from_secs(ttl)));
+    let (short, long) = (short?, long?);
+    client.cut_off();
+    assert!(short.wait_lost(crate::LONG) && !short.wait_ended(SHORT));
+    assert!(!long.wait_lost(SHORT));
     Ok(())
 }

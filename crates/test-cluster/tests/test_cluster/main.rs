@@ -1,7 +1,8 @@
-//! Tests the faults of the test cluster, and with them the client's mirrors and updates.
+//! Tests the test cluster, and with it the client's mirrors, updates and operations.
 
 mod faults;
 mod mirror;
+mod operations;
 mod update;
 
 use std::time::Duration;

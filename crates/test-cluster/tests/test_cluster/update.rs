@@ -1,6 +1,6 @@
 use std::thread;
 
-use kvstore_client::{Error, Rejection};
+use kvstore_client::{Error, Rejection, Update};
 use kvstore_test_cluster::TestCluster;
 
 use crate::{LONG, SHORT, TestResult};
@@ -94,5 +94,34 @@ fn value_that_is_not_text_gives_an_error_that_main_prints_readably() -> TestResu
     client.put("key", [0xff])?;
     let error = client.get_text("key").unwrap_err();
     assert_eq!(format!("{error:?}"), r#"the value of "key" is not UTF-8: read it as bytes"#);
+    Ok(())
+}
+
+#[test]
+fn function_of_an_update_can_delete_the_key_or_fail() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    client.put("stock", "2")?;
+    let take_one = |old: Option<&[u8]>| -> Result<_, Box<dyn std::error::Error>> {
+        let stock: u32 = str::from_utf8(old.ok_or("sold out")?)?.parse()?;
+        Ok(if stock > 1 { Update::Put((stock - 1).to_string()) } else { Update::Delete })
+    };
+    assert_eq!(client.try_update("stock", take_one)?.value, Update::Put("1".to_owned()));
+    assert_eq!(client.try_update("stock", take_one)?.value, Update::Delete);
+    assert_eq!(client.try_update("stock", take_one).unwrap_err().to_string(), "sold out");
+    assert_eq!(client.get("stock")?.value, None);
+    Ok(())
+}
+
+#[test]
+fn update_does_not_delete_a_value_that_it_has_not_seen() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    client.put("key", "old")?;
+    let delete_old = |value: Option<&[u8]>| {
+        client.put("key", "new")?;
+        Ok::<_, Error>(if value == Some(b"old") { Update::<&str>::Delete } else { Update::Keep })
+    };
+    assert_eq!(client.try_update("key", delete_old)?.value, Update::Keep);
     Ok(())
 }

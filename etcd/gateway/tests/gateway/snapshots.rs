@@ -9,7 +9,6 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
-use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::Cluster;
@@ -220,7 +219,7 @@ fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_its_users() 
     let whole = fs::read(&file)?;
     assert_eq!(inspect(Path::new("-"), &whole)?.json()["format"], "etcd");
     let truncated = inspect(Path::new("-"), &whole[..whole.len() / 2])?;
-    let message = "cannot use etcd's snapshot in standard input: it is truncated";
+    let message = "cannot use the backup in standard input: it is truncated";
     assert!(truncated.status == 1 && truncated.text().contains(message), "{truncated:?}");
     assert_eq!(inspect(Path::new("-"), &whole[..whole.len() - 32])?.status, 1);
     Ok(())
@@ -272,7 +271,7 @@ fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_nod
 
     let (mut client, mut stream, first) = begin()?;
     let node = serving(&cluster).context("no node has the export")?;
-    native.transfer(cluster.status((node + 1) % 3)?.id)?;
+    native.transfer_leadership(cluster.status((node + 1) % 3)?.id)?;
     native.put("late", "")?;
     kill_leader(&mut cluster)?;
     let database_bytes = first.blob.len() + first.remaining_bytes as usize;

@@ -2,8 +2,8 @@
 //! only warns.
 
 use anyhow::{Result, ensure};
-use kvstore::replica::UserOptions;
-use kvstore::server::config::UserFlags;
+use kvstore::unstable::replica::UserOptions;
+use kvstore::unstable::server::config::UserFlags;
 use kvstore_cli::ListenFlags;
 use kvstore_tls::CredentialFiles;
 use rustls::SupportedCipherSuite;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::server::NodeHandle;
+use kvstore::unstable::server::NodeHandle;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, write_table};
 use kvstore_core::types::mebibytes;
 use kvstore_process::stdout;

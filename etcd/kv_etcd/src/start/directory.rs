@@ -21,13 +21,13 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::server::write_restored;
+use kvstore::unstable::server::write_restored;
 use kvstore_core::types::{Incarnation, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord};
 use kvstore_core::wire::layout::{Field, take_whole, to_bytes};
 use kvstore_storage::{
     FileDisk, OpenError, OpenResult, Recovered, RecoveredSnapshot, Salvaged, Storage,
-    StorageOptions, check_format, inspect, is_node_file_name, salvage,
+    StorageOptions, check_format, inspect, is_log_or_snapshot, salvage,
 };
 use kvstore_store::StateMachine;
 
@@ -521,7 +521,7 @@ fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
     let store = member.join(STORE);
     for folder in [data_dir, member] {
         let mut files = fs::read_dir(folder).into_iter().flatten().flatten();
-        if files.any(|file| is_node_file_name(&file.file_name().to_string_lossy())) {
+        if files.any(|file| is_log_or_snapshot(&file.file_name().to_string_lossy())) {
             let make_way =
                 if store.exists() { format!("`{}`, ", move_aside(&store)) } else { String::new() };
             let folder = quoted(folder);
@@ -581,7 +581,7 @@ pub(super) fn set_aside_paths(member: &Path) -> Vec<PathBuf> {
 /// Returns whether `file` is a segment or a snapshot. Only those have numbers as names.
 fn is_log_file(file: fs::DirEntry) -> bool {
     let name = file.file_name().to_string_lossy().into_owned();
-    name.starts_with(char::is_numeric) && is_node_file_name(&name)
+    name.starts_with(char::is_numeric) && is_log_or_snapshot(&name)
 }
 
 /// Returns the first path of the form `PATH.old-N` that does not exist.

@@ -38,9 +38,9 @@ use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::server::config::ServerConfig;
-use kvstore::server::peers::{NodeKey, PeerEntry};
-use kvstore::server::{Server, take_ports};
+use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::peers::{NodeKey, PeerEntry};
+use kvstore::unstable::server::{Server, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 

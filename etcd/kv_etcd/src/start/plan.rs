@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::url::Url;
-use kvstore::server::revision_at;
+use kvstore::unstable::server::revision_at;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};

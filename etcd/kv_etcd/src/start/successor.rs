@@ -9,8 +9,8 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use kv_gateway::service::short_id;
-use kvstore::replica::whole_state;
-use kvstore::server::revision_at;
+use kvstore::unstable::replica::whole_state;
+use kvstore::unstable::server::revision_at;
 use kvstore_core::types::{Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, MemberRecord, MemberRole};

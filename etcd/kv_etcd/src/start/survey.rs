@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, anyhow};
-use kvstore::server::NodeHandle;
-use kvstore::server::config::ServerConfig;
-use kvstore::server::peers::{NodeKey, SurveySigner};
+use kvstore::unstable::server::NodeHandle;
+use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::peers::{NodeKey, SurveySigner};
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::entry::ClusterSecret;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use kv_gateway::api::{
     MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
 };
-use kvstore::server::peers::NodeKey;
+use kvstore::unstable::server::peers::NodeKey;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;

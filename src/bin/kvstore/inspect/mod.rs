@@ -10,11 +10,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub(crate) use backup::{BackupFile, STDIN_PATH, rejection};
+pub(crate) use backup::{STDIN_PATH, read_backup, rejection, warning_lines};
 use clap::Args;
 use entries::Span;
-use kvstore::replica::{check_commands, state_of};
-use kvstore::server::StartError;
+use kvstore::unstable::replica::{check_commands, state_of};
+use kvstore::unstable::server::StartError;
 use kvstore_process::stdout;
 use kvstore_storage::{FileDisk, FileUse, Inspection, RecoveredSnapshot, inspect};
 use kvstore_store::{SessionLimits, StateMachine};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::advice::with_advice;
 use crate::{after_printing, fail};
-use kvstore::etcd_layout::{describe_missing_data, node_directory};
+use kvstore::unstable::etcd_layout::{describe_missing_data, node_directory};
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
@@ -59,14 +59,15 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     let findings = match Findings::of_directory(&directory) {
         Ok(findings) => findings,
         Err(error) => {
-            let status = fail(&error);
+            let message = with_advice(&*error);
+            let status = fail(&message);
             if !flags.json {
                 return status;
             }
             let object = json!({
                 "directory": directory.to_string_lossy(),
                 "would_start": null,
-                "message": error.to_string(),
+                "message": message,
             });
             return after_printing(writeln!(stdout(), "{object}"), status);
         }
@@ -84,9 +85,11 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
 fn run_on_backup(flags: &InspectFlags) -> ExitCode {
     let path = &flags.path;
     let mut out = stdout();
-    let (printed, status) = match BackupFile::read(path, flags.skip_hash_check) {
-        Ok(backup) if flags.json => (writeln!(out, "{}", backup.json(path)), ExitCode::SUCCESS),
-        Ok(backup) => (backup.print(path, &mut out), ExitCode::SUCCESS),
+    let (printed, status) = match read_backup(path, flags.skip_hash_check) {
+        Ok(file) if flags.json => {
+            (writeln!(out, "{}", backup::json(&file, path)), ExitCode::SUCCESS)
+        }
+        Ok(file) => (backup::print(&file, path, &mut out), ExitCode::SUCCESS),
         Err(error) => {
             let rejection = rejection(path, &error);
             let object =
@@ -134,8 +137,8 @@ impl Findings {
             state.as_ref().and_then(|state| state.as_ref().err().cloned()),
             recovered
                 .and_then(|found| check_commands(&found.entries).err())
-                .map(|error| error.to_string()),
-            writable.err().map(|error| error.to_string()),
+                .map(|error| with_advice(&error)),
+            writable.err().map(|error| with_advice(&error)),
         ];
         let rejection = rejections.into_iter().flatten().next();
         Ok(Self { directory: path.to_owned(), inspection, state, rejection })

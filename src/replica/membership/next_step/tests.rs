@@ -333,14 +333,14 @@ fn removal_check_ignores_joining_and_leaving_members() {
         let reported = rejected(&come(catching_up, MemberRole::Joining));
         assert_eq!(
             reported,
-            "one of 3 voters may fail now, but none could with 2 voters: add --force to proceed"
+            "one of 3 voters may fail now, but none could with 2 voters: force the removal to proceed"
         );
     }
     // Node 4 is a voter now, but node 3 has not been removed yet.
     let reported = rejected(&come(&replaced, MemberRole::Voter));
     assert_eq!(
         reported,
-        "one of 4 voters may fail now, but none could with 2 voters: add --force to proceed"
+        "one of 4 voters may fail now, but none could with 2 voters: force the removal to proceed"
     );
     let voting = come(&added, MemberRole::Voter);
     let shrinking = wish(&voting, &[2, 3, 4], &remove(&[2], false)).unwrap();
@@ -357,7 +357,7 @@ fn forced_removal_names_all_voters_that_leave() {
     assert_eq!(
         reported,
         "other voters are already being removed. To keep node 1, add it again first. To remove \
-         them all, run: member remove 3 1 --force"
+         them all, force the removal of 3 1"
     );
     assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
     assert!(
@@ -426,15 +426,15 @@ fn unsafe_membership_change_is_rejected_with_a_hint() {
     );
     assert_eq!(
         rejected(&three, &[2, 3], &remove(&[3], false)),
-        "one of 3 voters may fail now, but none could with 2 voters: add --force to proceed"
+        "one of 3 voters may fail now, but none could with 2 voters: force the removal to proceed"
     );
     assert_eq!(
         rejected(&three, &[2, 3], &remove(&[2, 3], false)),
-        "one of 3 voters may fail now, but none could with 1 voter: add --force to proceed"
+        "one of 3 voters may fail now, but none could with 1 voter: force the removal to proceed"
     );
     assert_eq!(
         rejected(&cluster(&[1, 2, 3, 4, 5]), &[2, 3, 4], &remove(&[4], false)),
-        "one of 5 voters may fail now, but none could with 4 voters: add --force to proceed"
+        "one of 5 voters may fail now, but none could with 4 voters: force the removal to proceed"
     );
     assert_eq!(
         rejected(&three, &[2, 3], &replace(3, None)),
@@ -657,7 +657,7 @@ fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
     let pending = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2], true)).unwrap();
     let error = wish(&pending, &[2], &remove(&[3], true)).unwrap_err();
     assert!(
-        error.contains("To keep node 2") && error.ends_with("member remove 3 2 --force"),
+        error.contains("To keep node 2") && error.ends_with("force the removal of 3 2"),
         "{error}"
     );
     assert!(wish(&pending, &[2], &remove(&[3, 2], true)).is_ok());

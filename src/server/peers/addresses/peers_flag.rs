@@ -17,6 +17,13 @@ pub struct PeerEntry {
     pub address: String,
 }
 
+impl std::fmt::Display for PeerEntry {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.node.map_or(Ok(()), |node| write!(out, "{node}="))?;
+        out.write_str(&self.address)
+    }
+}
+
 /// Warns if `--peers` contradicts the configuration in the log. This is not an error, because an
 /// outdated command line must not keep a member from starting.
 pub fn warn_of_list(

@@ -41,14 +41,14 @@ pub enum Veto {
     /// exists.
     #[error(
         "this node will not bootstrap because node {0} of cluster {1} has dialled it. Check that \
-         --data-dir is mounted, or replace the member if its data is lost; to create a new \
+         the data directory is mounted, or replace the member if its data is lost; to create a new \
          cluster, stop the existing one and restart this node"
     )]
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
     #[error(
         "the data directory is empty, and this node was started to join an existing cluster. Check \
-         that --data-dir is mounted, and that the peer list names a member"
+         that it is mounted, and that the peer list names a member"
     )]
     Join,
 }

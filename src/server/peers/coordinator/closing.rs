@@ -39,14 +39,15 @@ impl Peers {
     /// Attaches this node's hello to a rejection that reports a removal or an outdated data
     /// directory. The receiver acts on those only after verifying the sender.
     ///
-    /// Once the history has split, the member with the outdated directory is only rejected. It would
-    /// otherwise drop all its links during its next election, and its cluster would stop serving.
+    /// Once the history has split, the report of an outdated directory is
+    /// withdrawn. That member would otherwise drop all its links during
+    /// its next election, and its cluster would stop serving.
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
-        if self.has_history_split && rejections::is_about_stale_directory(&rejection) {
-            return Reject::new(RejectReason::Contradiction, rejection.message);
-        }
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
-        Reject { sender, ..rejection }
+        let is_withdrawn =
+            self.has_history_split && rejections::is_about_stale_directory(&rejection);
+        let reason = if is_withdrawn { RejectReason::Contradiction } else { rejection.reason };
+        Reject { reason, sender, ..rejection }
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller
@@ -59,6 +60,7 @@ impl Peers {
         entry: Option<usize>,
         rejection: &Reject,
     ) -> Option<LogIndex> {
+        self.note_standing(now, rejection);
         if rejection.reason == RejectReason::WrongCluster
             && let Some(dialler) = entry.map(|entry| &self.book[entry])
             && self.is_member()
@@ -81,6 +83,9 @@ impl Peers {
             {
                 self.clone_check.extend_doubt(now, &mut self.book[entry]);
             }
+        }
+        if is_verified && rejections::is_withdrawal(rejection) && !self.view.is_only_voter() {
+            self.clone_check = CloneCheck::Clear;
         }
         if is_verified { rejections::removal(&self.view, rejection) } else { None }
     }

@@ -5,6 +5,7 @@ mod dial_backs;
 mod dials;
 mod guests;
 mod hellos;
+mod standing;
 
 use std::collections::BTreeSet;
 
@@ -19,6 +20,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 pub use self::guests::Guest;
+pub use self::standing::Standing;
 use crate::server::peers::addresses::{AddressBook, Dialler, PeerEntry, ProbeResult};
 use crate::server::peers::bootstrap::{Discovery, Veto, WaitReason};
 use crate::server::peers::claims::Claim;
@@ -61,6 +63,8 @@ pub struct Peers {
     leads_despite_rollback: bool,
     /// See [`Peers::set_history_has_split`].
     has_history_split: bool,
+    /// What the latest rejection has said about this node, and until when that counts.
+    reported_standing: Option<(Instant, Standing)>,
     /// See [`Peers::stay_alone`].
     stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
@@ -96,6 +100,7 @@ impl Peers {
             rivals: Rivals::default(),
             leads_despite_rollback: false,
             has_history_split: false,
+            reported_standing: None,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: LiteMap::new(),

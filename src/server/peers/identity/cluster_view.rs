@@ -295,10 +295,11 @@ impl ClusterView {
                 (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
+        // Without a leader, this node may be the one that the others have left behind.
+        let commands = if self.has_leader { self.how_to_replace(node) } else { String::new() };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and replace the member{}",
-            self.how_to_replace(node),
+             elsewhere, stop the copy; otherwise move the directory aside and replace the member{commands}",
             node = self.label(node)
         );
         Err(Reject::new(reason, message))

@@ -114,7 +114,7 @@ fn is_member_of_cluster(
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
             "node {} is in cluster {theirs}, not in cluster {cluster}; correct the peer list \
-             or --data-dir. If one side was wiped or restored without the other, stop the side \
+             or directory. If one side was wiped or restored without the other, stop the side \
              with the wrong data",
             view.label(member.id)
         );
@@ -241,6 +241,15 @@ fn removal_of(view: &ClusterView, member: Member) -> Reject {
     Reject::of_removal(index, message)
 }
 
+/// The words with which a member rejects a newcomer whose id is in use. The reason cannot tell this
+/// from a missing invitation, and a rejection never gains fields.
+const TAKEN_ID: &str = "belongs to another data directory";
+
+/// Returns whether `rejection` says that the cluster knows this id by another data directory.
+pub(crate) fn is_about_taken_id(rejection: &Reject) -> bool {
+    rejection.reason == RejectReason::Removed && rejection.message.contains(TAKEN_ID)
+}
+
 /// Returns the rejection for a node with an empty data directory. The message explains how the node
 /// can join.
 fn rejection_of_newcomer(
@@ -277,7 +286,7 @@ fn rejection_of_newcomer(
     }
     let message = match record {
         Some(record) => format!(
-            "id {id} belongs to another data directory{}. Start node {} with that directory or, \
+            "id {id} {TAKEN_ID}{}. Start node {} with that directory or, \
              if it is lost, replace the member{}",
             if record.address.is_empty() {
                 String::new()

@@ -28,6 +28,13 @@ pub(crate) fn is_about_stale_directory(rejection: &Reject) -> bool {
     matches!(rejection.reason, RejectReason::OldBoot | RejectReason::StaleDirectory)
 }
 
+/// Returns whether `rejection` takes back the report that the receiver's data directory is outdated.
+/// Its sender has found that the history has split already, so the receiver may have acknowledged
+/// writes since. No other rejection with this reason has a sender.
+pub(crate) fn is_withdrawal(rejection: &Reject) -> bool {
+    rejection.reason == RejectReason::Contradiction && rejection.sender.is_some()
+}
+
 /// Returns the hello attached to `rejection`, if it names this node's cluster. The caller must
 /// still verify the sender.
 pub(crate) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use kvstore::replica::UserOptions;
-use kvstore::server::config::Timing;
+use kvstore::unstable::replica::UserOptions;
+use kvstore::unstable::server::config::Timing;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
-use kvstore::server::config::Timing;
+use kvstore::unstable::replica::{
+    ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport,
+};
+use kvstore::unstable::server::config::Timing;
 use kvstore_core::raft::{Config, Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;

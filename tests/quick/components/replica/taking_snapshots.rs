@@ -1,6 +1,6 @@
 //! Tests that snapshots limit the size of the log without losing data.
 
-use kvstore::replica::state_of;
+use kvstore::unstable::replica::state_of;
 use kvstore_core::raft::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
 use kvstore_core::types::{ClusterTime, LogIndex};
 use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};

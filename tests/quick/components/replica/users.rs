@@ -1,7 +1,7 @@
 //! Tests when a node checks the user of a request, how it paces logins, and how it keeps tokens
 //! alive.
 
-use kvstore::replica::{UserOptions, hash_password};
+use kvstore::unstable::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::journal::{Fact, JournalRequest};
@@ -544,7 +544,7 @@ fn invitation_without_an_address_is_rejected_while_authentication_or_tls_is_on()
         let change = kvstore_protocol::client::MemberChange::add(NodeId(4), false);
         let body = call(&mut world, 0, as_root(RequestBody::ChangeMembers { seen, change }));
         let ResponseBody::Error(RequestError::Members(why)) = body else { panic!("{body:?}") };
-        assert!(why.contains("--address"), "{why}");
+        assert!(why.contains(kvstore_protocol::client::ADDRESS_ADVICE), "{why}");
     }
 }
 

@@ -119,7 +119,13 @@ impl Format for Request {
     }
 
     fn ends_with_optional_fields(&self) -> bool {
-        matches!(&self.body, RequestBody::Write(write) if grants_a_lease(write))
+        match &self.body {
+            RequestBody::Write(write) => grants_a_lease(write),
+            RequestBody::ChangeMembers { change, .. } => {
+                matches!(change, kvstore_protocol::client::MemberChange::Replace { .. })
+            }
+            _ => false,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, Rejection, StoreError};
-use kvstore::replica::{ClientConnection, Replica};
+use kvstore::unstable::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
@@ -493,7 +493,7 @@ fn ask_replica(replica: &mut Replica, now: Instant, request: Request) -> Option<
     responses.0
 }
 
-impl kvstore::replica::Transport for ResponseSink {
+impl kvstore::unstable::replica::Transport for ResponseSink {
     fn send(
         &mut self,
         _: kvstore_core::wire::entry::Member,

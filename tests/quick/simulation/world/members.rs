@@ -1,7 +1,7 @@
 //! Simulated membership changes: operator commands, replacement machines and permanently lost
 //! disks.
 
-use kvstore::server::node::membership;
+use kvstore::unstable::server::node::membership;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::cluster_version::VersionRange;

@@ -4,7 +4,7 @@
 //! on, and judges them by their responses and their disks.
 
 use bytes::Bytes;
-use kvstore::replica::{Replica, whole_state};
+use kvstore::unstable::replica::{Replica, whole_state};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_protocol::client::{
@@ -27,7 +27,7 @@ const STEP: Duration = Duration::from_secs(2);
 ///
 /// The seed decides whether both majorities use the same term, which has the longer log, whether a
 /// snapshot or a further election follows, whether the boot number reveals the rollback, and whether
-/// one of the others restarts while the returning node runs.
+/// the others are down when the node returns.
 ///
 /// # Panics
 /// Unless the returning node serves no read, keeps its writes and stops, while the others serve on.
@@ -67,12 +67,12 @@ pub fn run(seed: u64) {
     // A supervisor restarts the node that has stopped.
     let mut machine = machines[returning].fork(seed);
     for _ in 0..2 {
+        let stopped = rng.shuffled(&[copied, lagging]).into_iter().take(rng.below(3) as usize);
+        let stopped = Vec::from_iter(stopped.map(|node| world.stop_unchecked(node)));
+        world.run_until(world.now + STEP);
         world.start_unchecked(machine);
-        if rng.chance(500_000) {
-            world.run_until(world.now + Duration::from_millis(200));
-            let node = rng.pick(&[copied, lagging]);
-            let restarted = world.stop_unchecked(node);
-            world.run_until(world.now + Duration::from_millis(rng.below(1_000)));
+        for restarted in stopped {
+            world.run_until(world.now + Duration::from_millis(rng.below(500)));
             world.start_unchecked(restarted);
         }
         let deadline = world.now + STEP * 2;

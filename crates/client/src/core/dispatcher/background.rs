@@ -3,7 +3,8 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_protocol::client::{RequestBody, ResponseBody};
+use kvstore_protocol::client::{MemberList, RequestBody, ResponseBody};
+use kvstore_protocol::hello::MemberAddress;
 
 use super::call::{Call, CallId, Pending};
 use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
@@ -46,6 +47,15 @@ impl Dispatcher {
     /// connection on. By default it never does.
     pub fn set_member_refresh(&mut self, interval: Duration) {
         self.member_refresh.interval = interval;
+    }
+
+    /// Learns the addresses of the members in `list` that have joined, without waiting for the next
+    /// refresh.
+    pub(crate) fn add_members(&mut self, list: &MemberList) {
+        for record in list.records().filter(|record| record.directory.is_some()) {
+            self.known
+                .add_member(&MemberAddress { id: record.id, address: record.address.clone() });
+        }
     }
 
     /// Returns whether the dispatcher must be polled even while no caller is waiting for a result.

@@ -680,7 +680,7 @@ impl KnownNodes {
         }
     }
 
-    fn add_member(&mut self, member: &MemberAddress) {
+    pub(super) fn add_member(&mut self, member: &MemberAddress) {
         self.add(&member.address, false);
         let node = self.nodes.iter_mut().find(|node| node.address == member.address);
         if let Some(node) = node.filter(|node| !node.is_up()) {

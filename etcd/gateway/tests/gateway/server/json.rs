@@ -197,10 +197,10 @@ fn snapshot_is_a_stream_that_ends_with_its_checksum() -> Result<()> {
         assert_eq!(http.request("POST /v3/maintenance/snapshot", body)?.0, 200);
         let mut blob_length =
             || anyhow::Ok(http.message()?["result"]["blob"].as_str().map(str::len));
-        // In base64, these are 14 pages and 32 bytes.
+        // In base64, these are 15 pages and 32 bytes.
         assert_eq!(
             [blob_length()?, blob_length()?, blob_length()?],
-            [Some(76_460), Some(44), None]
+            [Some(81_920), Some(44), None]
         );
     }
     Ok(())

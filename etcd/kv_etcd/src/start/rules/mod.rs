@@ -60,7 +60,7 @@ mod tests;
 
 use std::time::Duration;
 
-use kvstore::server::peers::dial_wait;
+use kvstore::unstable::server::peers::dial_wait;
 use kvstore_core::types::Incarnation;
 use kvstore_core::wire::entry::{Member, MemberRecord};
 

@@ -54,7 +54,7 @@ fn replacement_joins_only_from_the_recorded_address_or_the_given_one() {
 fn new_id_needs_an_address_while_authentication_or_tls_is_on() {
     let three = cluster(&[1, 2, 3]);
     for change in [MemberChange::add(NodeId(4), false), replace(3, Some(4))] {
-        assert!(secure_wish(&three, &change).unwrap_err().contains("--address HOST:PORT"));
+        assert!(secure_wish(&three, &change).unwrap_err().contains("the new node's address"));
     }
     for change in [add_at(4, "new:1"), replace_at(3, Some(4), "new:1")] {
         let now = secure_wish(&three, &change).unwrap();
@@ -78,7 +78,8 @@ fn earlier_invitation_without_an_address_admits_no_node_until_it_has_one() {
 #[test]
 fn member_whose_address_was_taken_over_is_replaced_only_at_a_given_one() {
     let now = with_addresses(&cluster(&[1, 2, 3]), &[(NodeId(2), "db3:9001".to_owned())]).unwrap();
-    assert!(secure_wish(&now, &replace(3, None)).unwrap_err().contains("--address"));
+    let why = secure_wish(&now, &replace(3, None)).unwrap_err();
+    assert!(why.contains(kvstore_protocol::client::ADDRESS_ADVICE), "{why}");
     assert!(secure_wish(&now, &replace_at(3, None, "new:1")).is_ok());
 }
 

@@ -1,57 +1,117 @@
-//! Implements `--wait`: polls the member list until a membership change is complete.
+//! Waits until a change of the members is complete.
 
-use std::time::{Duration, Instant};
-use std::{slice, thread};
+use std::time::Duration;
+use std::{fmt, slice};
 
-use kvstore_cli::{ProgressReporter, print_error, with_hint};
-use kvstore_client::unstable::Admin;
-use kvstore_client::{Client, Reply};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::entry::{Goal, MemberRole};
-use kvstore_protocol::client::{MemberChange, MemberList};
+use kvstore_protocol::client::{MemberChange, MemberList, StoreError};
 
-use crate::Failure;
+use crate::core::{Error, Rejection, Reply, Result};
+use crate::operations::{AsyncClient, Deadline};
 
 /// The interval between two polls of the member list. Nodes do not notify the client when a
 /// membership change completes, because the change can outlive both the leader and the client's
 /// connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout for one poll of the member list. When it expires, the error is printed so that the
-/// user sees why the wait continues.
+/// The timeout for one poll of the member list, after which the caller's progress shows the error.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polls the member list until `change`, which was committed at log index `committed`, is complete.
-/// A failed poll is not fatal, because the next one may succeed.
-pub(crate) fn wait_for(
-    client: &mut Client,
-    change: &MemberChange,
+type ProgressCallback = Box<dyn FnMut(Result<&str, &Error>) + Send>;
+
+/// A change of the members that the cluster has recorded, and may still be carrying out. It comes
+/// from [`change_members`](AsyncClient::change_members).
+pub struct PendingChange {
+    change: MemberChange,
+    /// The log index at which the change was committed.
     committed: LogIndex,
-    deadline: Option<Instant>,
-) -> Result<(), Failure> {
-    let mut watched = TrackedChange { change, seen: committed, lost: None, wanted: None };
-    let began = Instant::now();
-    let mut reported = String::new();
-    loop {
-        let left = deadline.map_or(POLL_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
-        client.set_timeout(left.min(POLL_TIMEOUT));
-        let now = match client.members() {
-            Ok(reply) => match watched.look(&reply) {
-                GoalStatus::Reached => return Ok(()),
-                GoalStatus::GivenUp => return Err(Failure::GoalGivenUp(reply.value.summary)),
-                GoalStatus::InProgress => reply.value.summary,
-            },
-            Err(error) => with_hint(&error),
-        };
-        if deadline.is_some_and(|deadline| Instant::now() + POLL_INTERVAL >= deadline) {
-            return Err(Failure::GoalNotReached(now));
-        }
-        if reported != now && began.elapsed() >= ProgressReporter::TIMEOUT {
-            print_error(format_args!("kv_client: waiting: {now}"));
-            reported = now;
-        }
-        // There is no notification when the change completes, so poll.
-        thread::sleep(POLL_INTERVAL);
+    /// See [`TrackedChange::lost`].
+    lost: Option<Incarnation>,
+    message: String,
+    on_progress: Option<ProgressCallback>,
+}
+
+impl PendingChange {
+    pub(super) fn new(
+        change: MemberChange,
+        committed: LogIndex,
+        lost: Option<Incarnation>,
+        message: String,
+    ) -> Self {
+        Self { change, committed, lost, message, on_progress: None }
     }
+
+    /// Returns the leader's words for people about the effect of the change or its next step.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Makes the [wait](AsyncClient::wait_for_change) call `callback` several times per second with
+    /// the [summary](crate::Members::summary) of the members, or with the reason why it has none.
+    #[must_use]
+    pub fn with_progress(
+        self,
+        callback: impl FnMut(Result<&str, &Error>) + Send + 'static,
+    ) -> Self {
+        Self { on_progress: Some(Box::new(callback)), ..self }
+    }
+}
+
+impl fmt::Debug for PendingChange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("PendingChange").field(&self.change).field(&self.message).finish()
+    }
+}
+
+impl AsyncClient {
+    /// Waits until each new member of `pending` has its role and the data, and each old one has left.
+    /// The wait outlasts any outage.
+    ///
+    /// # Errors
+    /// [`Error::TimedOut`] or [`Error::Cancelled`] at the `deadline`, after which the leader
+    /// continues the change. [`Rejection::Members`] if the change will never be complete: a later
+    /// one has undone it, the lost data directory is back, or a voter that a removal needs was not
+    /// ready in time. It also fails if the client's user or cluster is gone.
+    pub async fn wait_for_change(&self, pending: PendingChange, deadline: &Deadline) -> Result<()> {
+        let PendingChange { change, committed, lost, mut on_progress, .. } = pending;
+        let mut tracked = TrackedChange { change: &change, seen: committed, lost, wanted: None };
+        let client = self.with_timeout(self.timeout.min(POLL_TIMEOUT));
+        let polls = async {
+            loop {
+                let list = client.member_list().await;
+                let summary = list.as_ref().map(|list| list.value.summary.as_str());
+                if let Some(callback) = &mut on_progress {
+                    callback(summary);
+                }
+                match (list.as_ref().map(|list| tracked.look(list)), summary) {
+                    (Ok(GoalStatus::Reached), _) => return Ok(()),
+                    (Ok(GoalStatus::GivenUp), Ok(summary)) => return Err(given_up(summary)),
+                    (Err(error), _) if is_permanent(error) => return Err(error.clone()),
+                    _ => self.sleep_until(self.now() + POLL_INTERVAL).await,
+                }
+            }
+        };
+        deadline.limit(self, polls, Error::TimedOut).await
+    }
+}
+
+/// Returns whether no later poll can succeed after `error`.
+fn is_permanent(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::ClusterReplaced { .. }
+            | Error::DifferentClusters { .. }
+            | Error::Store(StoreError::Auth(_))
+    )
+}
+
+fn given_up(summary: &str) -> Error {
+    Rejection::Members.error(format!(
+        "the membership change was cancelled by a later one, because the old data directory is \
+         back, or because a voter that a removal needs was not ready in time. Current state: \
+         {summary}"
+    ))
 }
 
 /// The progress of a membership change. The variants are ordered from best to worst, and a change
@@ -66,8 +126,7 @@ enum GoalStatus {
     GivenUp,
 }
 
-/// A committed membership change that `--wait` is waiting for, and what polling the member list has
-/// shown so far.
+/// A committed membership change and what polling the member list has shown so far.
 struct TrackedChange<'a> {
     change: &'a MemberChange,
     /// The highest applied index at which the member list has been read. A list from a lower index
