@@ -1,8 +1,8 @@
 //! The `Driver` that all clones of a client share, and the wakers of the futures that wait for it.
 //!
-//! A future writes its own request to the socket, and then registers a [`Waiter`]. One thread at a
-//! time polls the sockets, serves the timers and calls the wakers. [`polling`] decides which thread
-//! that is.
+//! A future begins its call, and then registers a [`Waiter`]. One thread at a time polls the sockets,
+//! serves the timers and calls the wakers. [`polling`] decides which thread that is. It also sends
+//! the requests of concurrent callers, while a lone caller sends its own.
 //!
 //! A waker may poll or drop its future inline, and so may the waker's destructor. So no waker is
 //! called or dropped while the lock is held.
@@ -140,24 +140,38 @@ impl Shared {
         self.0.is_poisoned()
     }
 
-    /// Applies `change`, and sends the resulting requests. The caller must [`wait`](Self::wait)
-    /// next, because no other thread may be polling.
+    /// Applies `change`, which begins calls, and has their requests sent. The caller must
+    /// [`wait`](Self::wait) next, because no other thread may be polling.
     pub(super) fn begin<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock_for_change();
+        let is_alone = !state.driver.dispatcher.has_calls();
+        let result = change(&mut state);
+        if is_alone {
+            state.turn();
+        } else {
+            // A `send` costs more than all the rest of a call. The polling thread needs only one for
+            // all the requests that have been queued by the time it runs.
+            state.turn_by(Instant::ZERO);
+        }
+        result
+    }
+
+    /// Applies `change` and sends the resulting requests, for a caller that does not wait. The
+    /// background thread continues the work.
+    pub(super) fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock_for_change();
+        let result = change(&mut state);
+        state.turn();
+        self.leave(&mut state);
+        result
+    }
+
+    fn lock_for_change(&self) -> Locked<'_> {
         let mut state = self.lock();
         if state.poller.mode == Mode::Blocking {
             state.catch_up();
         }
-        let result = change(&mut state);
-        state.turn();
-        result
-    }
-
-    /// Applies `change` like [`begin`](Self::begin), for a caller that does not wait. The
-    /// background thread continues the work.
-    pub(super) fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = self.begin(change);
-        self.leave(&mut self.lock());
-        result
+        state
     }
 
     /// Applies `change` like [`update`](Self::update), but does nothing if the lock is poisoned.

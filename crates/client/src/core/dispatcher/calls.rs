@@ -38,6 +38,10 @@ impl Calls {
         CallId(self.last_id)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
     pub(super) fn get(&self, id: CallId) -> Option<&Pending> {
         self.calls.get(&id).map(|(_, pending)| &**pending)
     }

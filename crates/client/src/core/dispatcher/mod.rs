@@ -417,6 +417,11 @@ impl Dispatcher {
         self.link_actions.push_back(Action::Dial { link, address });
     }
 
+    /// Returns whether any call is in progress.
+    pub(crate) fn has_calls(&self) -> bool {
+        !self.calls.is_empty()
+    }
+
     /// Dials the first endpoint once, without waiting for a call that needs it.
     pub fn connect(&mut self, now: Instant) {
         if self.known.nodes[0].link == LinkState::Down {
