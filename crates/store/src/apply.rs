@@ -49,6 +49,16 @@ enum Report {
     Written(Operation, Receipt, Budget),
 }
 
+/// Adds `amount` to the number in `value`, which is an optional minus sign and ASCII digits.
+fn sum(value: &[u8], amount: i64) -> Result<i64, Summary> {
+    // Check the syntax first, because `parse` accepts a plus sign.
+    let digits = value.strip_prefix(b"-").unwrap_or(value);
+    let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
+    let text =
+        is_number.then(|| str::from_utf8(value).ok()).flatten().ok_or(Summary::NotANumber)?;
+    text.parse::<i64>().ok().and_then(|number| number.checked_add(amount)).ok_or(Summary::Overflow)
+}
+
 impl StateMachine {
     /// Applies the command in the next log entry.
     ///
@@ -281,6 +291,7 @@ impl StateMachine {
         self.other_work_bytes += match &write.operation {
             Operation::Txn(txn) => txn::fixed_work_bytes(txn),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
+            add @ Operation::Add { .. } => self.estimate_write(add, 0),
             _ => 0,
         };
         // A write that is denied leaves no result in its session, so its client can retry it after
@@ -344,6 +355,19 @@ impl StateMachine {
                 match store.pair(key).map(|pair| pair.value) {
                     current if current == expected.as_deref() => put(key, new),
                     current => unchanged(Summary::mismatch(current)),
+                }
+            }
+            Operation::Add { key, amount } => {
+                let (value, lease) = store
+                    .pair(key)
+                    .map_or((&b"0"[..], LeaseId::NONE), |pair| (pair.value, pair.lease));
+                match sum(value, *amount) {
+                    Ok(sum) => {
+                        let step =
+                            Step::Put { key: key.clone(), value: sum.to_string().into(), lease };
+                        (Plan::of(step), Summary::Sum(sum))
+                    }
+                    Err(failure) => unchanged(failure),
                 }
             }
             Operation::Txn(txn) => Plan::txn(&self.keyspace, txn, &self.leases),

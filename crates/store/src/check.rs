@@ -58,6 +58,7 @@ pub fn check_write(write: &Write) -> RequestResult {
             Err(RequestError::Store(StoreError::TtlOutOfRange))
         }
         Operation::Delete { .. }
+        | Operation::Add { .. }
         | Operation::ChangeUsers(_)
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }

@@ -40,6 +40,10 @@ impl StateMachine {
     pub fn estimate_write(&self, operation: &Operation, new_keys: u64) -> u64 {
         match operation {
             Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
+            // A long value is examined in full if it consists of digits.
+            Operation::Add { key, .. } => {
+                self.keyspace.store.pair(key).map_or(0, |pair| pair.value.len() as u64)
+            }
             Operation::RevokeLease { id } => self.estimate_lease_end(*id),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
             // A compaction is cheap: it takes logarithmic time, and another thread frees large

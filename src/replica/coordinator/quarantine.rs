@@ -86,7 +86,10 @@ impl Replica {
         self.is_disputed()
             && match body {
                 RequestBody::Write(write) => {
-                    matches!(write.operation, Operation::Txn(_) | Operation::CompareAndSet { .. })
+                    matches!(
+                        write.operation,
+                        Operation::Txn(_) | Operation::CompareAndSet { .. } | Operation::Add { .. }
+                    )
                 }
                 RequestBody::Watch { .. } => true,
                 // The operator needs these to log in and to repair the cluster.

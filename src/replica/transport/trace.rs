@@ -54,6 +54,7 @@ pub(crate) fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])
             Operation::Put { key, .. } => ("put", key),
             Operation::Delete { key } => ("delete", key),
             Operation::CompareAndSet { key, .. } => ("cas", key),
+            Operation::Add { key, .. } => ("add", key),
             Operation::Txn(txn) => ("txn", first_key(txn)),
             Operation::Compact { .. } => ("compact", &[]),
             // Every client closes its session when it exits, and does not wait for the response.

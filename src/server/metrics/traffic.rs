@@ -108,7 +108,11 @@ impl RequestCounts {
             Error(
                 RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost,
             ) => Verdict::NoLeader,
-            Error(_) | Written { outcome: Outcome::Failed(_), .. } => Verdict::Refused,
+            Error(_)
+            | Written {
+                outcome: Outcome::Failed(_) | Outcome::NotANumber | Outcome::Overflow,
+                ..
+            } => Verdict::Refused,
             _ => Verdict::Ok,
         };
         self.responses[result as usize] += 1;

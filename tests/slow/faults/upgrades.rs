@@ -148,6 +148,29 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> 
 
 /// Promise: Rolling upgrades.
 #[test]
+fn add_is_rejected_until_an_upgrade_from_the_previous_release_raises_the_version() -> Result<()> {
+    const OPTIONS: [&str; 6] = ["--upgrade-after-secs", "0", CALM[0], CALM[1], CALM[2], CALM[3]];
+    let since = Instant::now();
+    let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-add") };
+    ScenarioConfig { program: previous_release, ..config }.play(|scenario| {
+        for node in 0..3 {
+            let early = kv(&scenario.cluster, node, "--json add count 1")?;
+            ensure!(early.status != 0 && early.text().contains("\"unsupported\""), "{early:?}");
+            switch_and_lead(scenario, node, &program())?;
+        }
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.5\n")?;
+        let add = "add count -3 --client-id job --seq 1";
+        ensure!(kv(&scenario.cluster, 0, add)?.text() == "-3\n");
+        // The first sum must survive in the snapshot.
+        switch_and_lead(scenario, 0, &program())?;
+        ensure!(kv(&scenario.cluster, 0, add)?.text() == "-3\n");
+        check_previous_client(&scenario.cluster)?;
+        check_no_quarantine(&mut scenario.cluster, since)
+    })
+}
+
+/// Promise: Rolling upgrades.
+#[test]
 fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
 {
     let since = Instant::now();

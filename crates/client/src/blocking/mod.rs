@@ -101,6 +101,8 @@ impl Client {
             expected: Option<&[u8]>,
             new: impl AsRef<[u8]>
         ) -> Comparison;
+        /// Adds `amount` to the decimal number in `key`, and returns the sum.
+        fn add(key: impl AsRef<[u8]>, amount: i64) -> i64;
         /// Closes the session of `client`, and returns whether it existed.
         fn close_session(client: ClientId) -> bool;
         /// Returns the value of `key`.

@@ -241,13 +241,17 @@ pub enum Rejection {
     TransferFailed,
     /// A membership change was rejected.
     Members,
+    /// The key of an addition has a value that is not a decimal number.
+    NotANumber,
+    /// The value or the sum of an addition does not fit into an `i64`.
+    Overflow,
 }
 
 impl Rejection {
     /// Returns the text that precedes the message.
     fn prefix(self) -> &'static str {
         match self {
-            Self::Invalid | Self::Members => "",
+            Self::Invalid | Self::Members | Self::NotANumber | Self::Overflow => "",
             Self::TooLarge => "too large: ",
             Self::NoCluster => "no cluster yet: ",
             Self::Busy => "busy: ",
@@ -307,6 +311,8 @@ impl Error {
                 Rejection::Unsupported => "unsupported",
                 Rejection::TransferFailed => "transfer_failed",
                 Rejection::Members => "members",
+                Rejection::NotANumber => "not_a_number",
+                Rejection::Overflow => "overflow",
             },
             // These two errors share one name, because scripts depend on it.
             Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",

@@ -49,7 +49,7 @@ pub use self::statuses::NodeView;
 pub use self::update::Update;
 pub use self::watches::AsyncWatcher;
 use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
-use super::core::{Error, Pager, Reply, Result, WriteId};
+use super::core::{Error, Pager, Rejection, Reply, Result, WriteId};
 use super::driver::Driver;
 use super::shared::{Handle, LocalNode, Mode, Shared};
 
@@ -314,6 +314,26 @@ impl AsyncClient {
             }
             _ => None,
         })
+    }
+
+    /// Adds `amount` to the decimal number in `key`, and returns the sum. A number is an optional
+    /// minus sign and ASCII digits. A missing key counts as 0, and an existing one keeps its lease.
+    /// Like every write, it is applied only once, however often the client has to retry it.
+    ///
+    /// # Errors
+    /// [`Rejection::NotANumber`] or [`Rejection::Overflow`], or [`Rejection::Unsupported`] before
+    /// cluster version 0.5. After [`Error::Unknown`] the write may have been applied. After any other
+    /// error it was not.
+    pub async fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<Reply<i64>> {
+        let key = copy(key);
+        let reply = self.write(Operation::Add { key: key.clone(), amount }).await?;
+        let (reason, why) = match reply.value {
+            Outcome::Sum(sum) => return Ok(reply.with_value(sum)),
+            Outcome::NotANumber => (Rejection::NotANumber, "its value is not a decimal number"),
+            Outcome::Overflow => (Rejection::Overflow, "its value or the sum exceeds 64 bits"),
+            _ => return Err(Error::unexpected_result()),
+        };
+        Err(reason.error(format!("cannot add {amount} to \"{}\": {why}", key.escape_ascii())))
     }
 
     /// Closes the session of `client`, which discards its cached write results. Returns whether the

@@ -46,6 +46,7 @@ impl CommandArguments {
             ClientCommand::Put { .. }
                 | ClientCommand::Delete { .. }
                 | ClientCommand::Cas(_)
+                | ClientCommand::Add { .. }
                 | ClientCommand::Txn(_)
                 | ClientCommand::Lease(
                     LeaseCommand::Grant { .. }
@@ -67,6 +68,7 @@ impl CommandArguments {
                 | ClientCommand::Get { .. }
                 | ClientCommand::Delete { .. }
                 | ClientCommand::Cas(_)
+                | ClientCommand::Add { .. }
                 | ClientCommand::Scan(_)
                 | ClientCommand::Txn(_)
                 | ClientCommand::Watch(_)
@@ -150,6 +152,18 @@ pub(crate) enum ClientCommand {
     #[command(override_usage = "kv_client cas KEY OLD NEW\n       \
                                 kv_client cas --absent KEY NEW")]
     Cas(Cas),
+    /// Add to the number in a key
+    ///
+    /// Prints the sum. A missing key counts as 0. The addition is applied only once, even if the
+    /// leader fails meanwhile.
+    Add {
+        /// The key, whose value is an optional minus sign and digits
+        #[arg(allow_negative_numbers = true)]
+        key: OsString,
+        /// What to add, which may be negative
+        #[arg(allow_negative_numbers = true)]
+        amount: i64,
+    },
     /// Print the keys with a prefix, and their values
     ///
     /// Prints one tab-separated pair per line. A key or value that is not printable text is quoted
@@ -231,7 +245,7 @@ pub(crate) enum ClientCommand {
     /// user, by address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it
     /// prints one sample. It needs the role root if authentication is on.
     Top(TopArguments),
-    /// Print the recent elections, warnings, changes of members and users, and downloads
+    /// Print recent elections, warnings, downloads and admin changes
     ///
     /// Merges the records of all members that respond, and needs no leader. Times are in UTC.
     Events {

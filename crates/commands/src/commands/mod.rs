@@ -122,6 +122,7 @@ impl Runner<'_> {
             ClientCommand::Delete { key: Some(key), prefix: true, .. } => self.delete_prefix(key),
             ClientCommand::Delete { key: None, .. } => self.delete_prefix(&OsString::new()),
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
+            ClientCommand::Add { key, amount } => self.add(key, *amount),
             ClientCommand::Scan(scan) => self.scan(scan),
             ClientCommand::Txn(txn) => self.txn(txn),
             ClientCommand::Watch(watch) => self.watch(watch),
@@ -357,6 +358,12 @@ impl Runner<'_> {
             }
             _ => Err(Error::unexpected_result().into()),
         }
+    }
+
+    fn add(&mut self, key: &OsString, amount: i64) -> Result<u8, Failure> {
+        let key = self.settings.name(key)?;
+        let reply = self.writer()?.add(key, amount)?;
+        done(self.output.print_result(&reply, json!({ "sum": reply.value }), reply.value))
     }
 
     /// Takes a snapshot on every given node, in parallel and independently. Returns the exit status

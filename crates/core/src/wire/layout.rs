@@ -291,6 +291,7 @@ fields! {
         |bytes, name| take(bytes, name).map(u16::from_le_bytes);
     u32: |value, out| out.u32(*value), |bytes, _name| bytes.u32();
     u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
+    i64: |value, out| out.u64(value.cast_unsigned()), |bytes, _name| bytes.u64().map(u64::cast_signed);
     u128: |value, out| out.u128(*value), |bytes, _name| bytes.u128();
     bool: |value, out| out.bool(*value), |bytes, name| bytes.bool(name);
     LeaseId: |id, out| out.u64(id.0.cast_unsigned()),

@@ -70,6 +70,13 @@ pub enum Operation {
         /// The value to store if the comparison succeeds.
         new: Bytes,
     },
+    /// Adds to the decimal number in a key, which keeps its lease. A missing key counts as 0.
+    Add {
+        /// The key of the number.
+        key: Bytes,
+        /// What to add, which may be negative.
+        amount: i64,
+    },
     /// Closes a session, either another client's or the writer's own.
     CloseSession {
         /// The id of the session to close.
@@ -151,6 +158,12 @@ pub enum Outcome {
     },
     /// The write failed when it was applied, and changed nothing.
     Failed(StoreError),
+    /// An addition has stored this sum.
+    Sum(i64),
+    /// An addition found a value that is not a decimal number, and changed nothing.
+    NotANumber,
+    /// The value or the sum of an addition does not fit into an `i64`. Nothing was changed.
+    Overflow,
 }
 
 /// The buffer space reserved for an encoded write in addition to its key and values. The buffer
@@ -223,12 +236,13 @@ impl Operation {
         Self::GrantLease { id, ttl_ms, caller: Caller::NONE, caller_address: None }
     }
 
-    /// Returns the key of a put, delete or compare-and-set, or `None` for any other operation.
+    /// Returns the key of an operation on one key, or `None` for any other operation.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
             Operation::Put { key, .. }
             | Operation::Delete { key }
+            | Operation::Add { key, .. }
             | Operation::CompareAndSet { key, .. } => Some(key),
             _ => None,
         }
@@ -239,7 +253,7 @@ impl Operation {
     #[must_use]
     pub fn changed_key(&self, outcome: &Outcome) -> bool {
         match outcome {
-            Outcome::Done => self.key().is_some(),
+            Outcome::Done | Outcome::Sum(_) => self.key().is_some(),
             Outcome::Txn(result) | Outcome::Outline(result) => result.changed_key(),
             _ => false,
         }
@@ -250,7 +264,7 @@ impl Operation {
     pub fn payload_bytes(&self) -> usize {
         match self {
             Operation::Put { key, value } => key.len() + value.len(),
-            Operation::Delete { key } => key.len(),
+            Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
             Operation::CompareAndSet { key, expected, new } => {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
@@ -272,7 +286,7 @@ impl Operation {
                 detach(key);
                 detach(value);
             }
-            Operation::Delete { key } => detach(key),
+            Operation::Delete { key } | Operation::Add { key, .. } => detach(key),
             Operation::CompareAndSet { key, expected, new } => {
                 detach(key);
                 detach(new);
@@ -313,6 +327,7 @@ layout! {
         10 => SetLeaseLimit { max_leases },
         11 => SetHistoryAge { max_age_ms },
         13 => ChangeUsers(change),
+        #[since(5)] 14 => Add { key: Key, amount },
     }
 }
 formats! { part Operation }
@@ -393,6 +408,9 @@ layout! {
         4 => Outline(result),
         5 => LeaseGranted { id, ttl_ms },
         6 => Failed(error),
+        7 => Sum(sum),
+        8 => NotANumber,
+        9 => Overflow,
     }
 }
 formats! { part Outcome }

@@ -245,7 +245,7 @@ impl Operation {
     pub fn has(&self, effect: Effect) -> bool {
         use Effect::*;
         let effects: &[Effect] = match self {
-            Self::Put { .. } | Self::CompareAndSet { .. } => &[AddsData],
+            Self::Put { .. } | Self::CompareAndSet { .. } | Self::Add { .. } => &[AddsData],
             Self::Delete { .. } | Self::Compact { .. } => &[OnlyRemoves],
             Self::GrantLease { .. } => &[AddsData, ManagesLease, StartsTtl],
             Self::RevokeLease { .. } => &[OnlyRemoves, ManagesLease],

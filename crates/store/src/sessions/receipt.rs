@@ -44,6 +44,9 @@ pub(crate) enum Summary {
         ttl_ms: u64,
     },
     Failed(StoreError),
+    Sum(i64),
+    NotANumber,
+    Overflow,
 }
 
 layout! { struct Receipt { revision, summary } }
@@ -55,6 +58,9 @@ layout! {
         3 => Txn { changed, trace: Kept<MAX_TRACE_BYTES> },
         5 => LeaseGranted { id, ttl_ms },
         6 => Failed(error),
+        #[since(5)] 7 => Sum(sum),
+        #[since(5)] 8 => NotANumber,
+        #[since(5)] 9 => Overflow,
     }
 }
 
@@ -88,6 +94,9 @@ impl Summary {
                 hash.number(5).number(id.0.cast_unsigned()).number(*ttl_ms)
             }
             Self::Failed(error) => hash.number(6).bytes(&to_bytes(error)),
+            Self::Sum(sum) => hash.number(7).number(sum.cast_unsigned()),
+            Self::NotANumber => hash.number(8),
+            Self::Overflow => hash.number(9),
         }
     }
 }

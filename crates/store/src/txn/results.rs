@@ -34,6 +34,9 @@ pub(crate) fn outcome(
         Summary::Mismatch { current, truncated } => Outcome::Mismatch { current, truncated },
         Summary::LeaseGranted { id, ttl_ms } => Outcome::LeaseGranted { id, ttl_ms },
         Summary::Failed(error) => Outcome::Failed(error),
+        Summary::Sum(sum) => Outcome::Sum(sum),
+        Summary::NotANumber => Outcome::NotANumber,
+        Summary::Overflow => Outcome::Overflow,
         Summary::Txn { changed, trace } => {
             // The receipt is a transaction's, but `operation` may be something else, because a
             // client can forge a retry whose hash matches that of a different operation.

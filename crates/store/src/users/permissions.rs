@@ -96,7 +96,7 @@ impl StateMachine {
                 *client == write.client && self.sessions.is_open(client)
             }
             // A retry of these is never exempt, because their recorded results can contain values.
-            Operation::Txn(_) | Operation::CompareAndSet { .. } => false,
+            Operation::Txn(_) | Operation::CompareAndSet { .. } | Operation::Add { .. } => false,
             // A retry may get its recorded result. The first attempt may have ended its own
             // author's token, for example by changing the password.
             _ => self.is_recorded(write),
@@ -175,7 +175,7 @@ impl Permissions<'_> {
         }
         match &write.operation {
             Operation::Put { key, .. } | Operation::Delete { key } => self.writable.contains(key),
-            Operation::CompareAndSet { key, .. } => {
+            Operation::CompareAndSet { key, .. } | Operation::Add { key, .. } => {
                 self.writable.contains(key) && self.readable.contains(key)
             }
             Operation::Txn(txn) => self.may_run(txn),

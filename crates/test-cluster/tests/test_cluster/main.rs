@@ -1,5 +1,6 @@
 //! Tests the test cluster, and with it the client's mirrors, updates and operations.
 
+mod add;
 mod faults;
 mod mirror;
 mod operations;

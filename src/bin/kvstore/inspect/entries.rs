@@ -89,6 +89,7 @@ fn operation(write: &Write) -> (&'static str, String) {
             let expected = expected.as_deref().map_or("absent".to_owned(), shown);
             ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
         }
+        Operation::Add { key, amount } => ("add", format!("{} += {amount}", shown(key))),
         Operation::CloseSession { client } => ("close session", client.to_string()),
         Operation::Txn(txn) => ("txn", transaction(txn)),
         Operation::GrantLease { id: LeaseId::NONE, ttl_ms, .. } => {

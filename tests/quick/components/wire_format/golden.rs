@@ -747,6 +747,23 @@ fn entry_with_the_bootstrap_configuration() {
 }
 
 #[test]
+fn command_of_a_named_addition() {
+    let (write, head) = named_write(Operation::Add { key: Bytes::from_static(b"k"), amount: -2 });
+    let command = Command::anonymous(write);
+    assert!(command.encode_for(4).is_err() && command.encode_for(5).is_ok());
+    assert_bytes(
+        &command,
+        &format!(
+            "{ANONYMOUS_WRITE}
+             {head}
+             0E  operation: add
+             01 00 00 00 6B  key: k
+             FE FF FF FF FF FF FF FF  amount: -2"
+        ),
+    );
+}
+
+#[test]
 fn command_of_a_named_compare_and_set() {
     let operation = Operation::CompareAndSet {
         key: Bytes::from_static(b"k"),

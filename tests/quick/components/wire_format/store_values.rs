@@ -191,6 +191,9 @@ pub(super) fn store_outcome() -> BoxedStrategy<Outcome> {
         txn_result(3).prop_map(Outcome::Outline),
         (lease(), any::<u64>()).prop_map(|(id, ttl_ms)| Outcome::LeaseGranted { id, ttl_ms }),
         store_error().prop_map(Outcome::Failed),
+        any::<i64>().prop_map(Outcome::Sum),
+        Just(Outcome::NotANumber),
+        Just(Outcome::Overflow),
     ]
     .boxed()
 }

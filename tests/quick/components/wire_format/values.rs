@@ -133,6 +133,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         key().prop_map(|key| Operation::Delete { key }),
         (key(), option::of(value()), value())
             .prop_map(|(key, expected, new)| Operation::CompareAndSet { key, expected, new }),
+        (key(), any::<i64>()).prop_map(|(key, amount)| Operation::Add { key, amount }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
         store_operation(),
         one_of(users::changes()).prop_map(|change| Operation::ChangeUsers(Box::new(change))),
