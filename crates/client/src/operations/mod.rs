@@ -23,6 +23,7 @@ mod statuses;
 mod steps;
 mod transactions;
 mod update;
+mod update_queues;
 mod watches;
 
 use std::fmt;
@@ -47,6 +48,7 @@ pub use self::mirror::{AsyncMirror, MirrorSnapshot};
 pub use self::ranges::AsyncScan;
 pub use self::statuses::NodeView;
 pub use self::update::Update;
+use self::update_queues::UpdateQueues;
 pub use self::watches::AsyncWatcher;
 use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
 use super::core::{Error, Pager, Rejection, Reply, Result, WriteId};
@@ -176,6 +178,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct AsyncClient {
     handle: Arc<Handle>,
+    updates: Arc<UpdateQueues>,
     timeout: Duration,
     consistency: Consistency,
     write_id: Option<WriteId>,
@@ -215,7 +218,14 @@ impl AsyncClient {
             handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());
         }
         let consistency = Consistency::default();
-        Ok(Self { handle, timeout, consistency, write_id: None, error_callback: None })
+        Ok(Self {
+            handle,
+            updates: Arc::default(),
+            timeout,
+            consistency,
+            write_id: None,
+            error_callback: None,
+        })
     }
 
     /// Returns a clone that has this time limit for each call, including retries and failover.

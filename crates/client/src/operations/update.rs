@@ -1,10 +1,18 @@
 //! Updates one key by a function of its value.
 
+use bytes::Bytes;
+use kvstore_core::time::Duration;
 use kvstore_core::types::Revision;
-use kvstore_protocol::client::{Compare, DeleteRange, KeyRange, Op, Put, Relation, Txn};
+use kvstore_protocol::client::{
+    Compare, DeleteRange, KeyRange, KeyValue, Op, OpResult, Put, Range, Relation, Txn, TxnResult,
+};
 
+use super::update_queues::{Place, Version};
 use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
+
+/// The longest pause of an update that keeps losing to other clients.
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What the function of [`try_update`](AsyncClient::try_update) wants done with the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +32,11 @@ impl AsyncClient {
     ///
     /// `change` gets the current value, or `None` if the key does not exist. It returns the new
     /// value, or `None` to leave the key alone. The new value is stored only if the key has not been
-    /// modified since it was read. Otherwise the key is read again, so **`change` may run several
+    /// modified since it was read. Otherwise it gets the newer value, so **`change` may run several
     /// times, and at most one of its results is stored.** The key keeps its lease.
+    ///
+    /// The updates of one key by a client and its clones take turns. One that has waited for half of
+    /// its timeout goes ahead without its turn. For a counter, [`add`](Self::add) is much faster.
     ///
     /// Returns the last result of `change`.
     ///
@@ -38,7 +49,10 @@ impl AsyncClient {
     ///     let is_stored = match client.update("tally", append).await {
     ///         // Repeat the very same write to learn what has become of it.
     ///         Err(Error::Unknown { identity: Some(id), update: Some(txn), .. }) => {
-    ///             client.with_write_id(id).txn(*txn).await?.value.succeeded
+    ///             match client.with_write_id(id).txn(*txn).await {
+    ///                 Err(Error::ResultsLost { succeeded, .. }) => succeeded,
+    ///                 result => result?.value.succeeded,
+    ///             }
     ///         }
     ///         result => result.map(|_| true)?,
     ///     };
@@ -83,8 +97,8 @@ impl AsyncClient {
     /// ```
     ///
     /// # Errors
-    /// Returns the first error of `change`, after which nothing was stored. Otherwise fails like
-    /// `update`.
+    /// Returns the error of `change` for the key's current value, after which nothing was stored.
+    /// Otherwise fails like `update`.
     pub async fn try_update<V: AsRef<[u8]>, E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -99,36 +113,90 @@ impl AsyncClient {
         // Each request gets the whole timeout. With only the rest of it, the last write of a
         // contended update would needlessly end with an unknown outcome.
         let give_up_at = client.now() + client.timeout;
+        let mut place = Place::join(&client, &key);
+        // A slow function, or a future that is not polled, must not make the other updates fail.
+        let inherited = place.wait(client.now() + client.timeout / 2).await;
+        // Whether `current` was the key's version at some time during this call.
+        let mut is_fresh = inherited.is_none();
+        let mut current = match inherited {
+            Some(written) => written,
+            None => client.read_version(&key).await?,
+        };
+        let mut failures = 0;
         loop {
-            let read = client.get_pair(&key).await?;
-            let update = change(read.value.as_ref().map(|pair| &pair.value[..]))?;
-            let write: Op = match (&update, &read.value) {
-                (Update::Keep, _) | (Update::Delete, None) => return Ok(read.map(|_| update)),
-                (Update::Delete, Some(_)) => DeleteRange::new(KeyRange::key(key.clone())).into(),
-                (Update::Put(new), Some(_)) => {
-                    Put { lease: None, ..Put::new(&key, copy(new)) }.into()
-                }
-                (Update::Put(new), None) => Put::new(&key, copy(new)).into(),
+            let write = match change(current.value.as_ref().map(|(value, _)| &value[..])) {
+                Ok(Update::Put(new)) => Some((Some(copy(&new)), Update::Put(new))),
+                Ok(Update::Delete) if current.value.is_some() => Some((None, Update::Delete)),
+                result if is_fresh => return result.map(|update| current.with_value(update)),
+                // No write will check the inherited version, so it must be read.
+                _ => None,
             };
-            let modified = read.value.as_ref().map_or(Revision(0), |pair| pair.mod_revision);
-            let is_unmodified = Compare::modified(key.clone(), Relation::Equal, modified);
-            let txn = Txn::default().when(is_unmodified).then(write);
-            let is_stored = match client.txn(txn.clone()).await {
-                Ok(reply) => reply.map(|result| result.succeeded),
-                Err(Error::ResultsLost { succeeded, revision }) => {
-                    Reply { revision, ..read.with_value(succeeded) }
+            let mut found = None;
+            if let Some((new, update)) = write {
+                let began = client.now();
+                let reply = client.write_if_current(&key, &current, new.clone()).await?;
+                if reply.value.succeeded {
+                    place.written = Some(reply.with_value(new.map(|new| (new, reply.revision))));
+                    return Ok(reply.with_value(update));
                 }
-                Err(Error::Unknown { identity, reason, .. }) => {
-                    let update = Some(Box::new(txn));
-                    return Err(Error::Unknown { identity, reason, update }.into());
+                failures += 1;
+                // Retry at once every other time, because a client that always paused and read would
+                // never win against one whose updates follow each other directly.
+                if failures % 2 == 0 {
+                    let longest = (client.now().since(began) * failures).min(MAX_BACKOFF);
+                    #[expect(clippy::disallowed_methods, reason = "clients must not pause alike")]
+                    let pause = longest.mul_f64(rand::random());
+                    client.sleep_until(give_up_at.min(client.now() + pause)).await;
+                } else if let Some(OpResult::Range(range)) = reply.value.results.first() {
+                    found = Some(reply.with_value(range.pairs.first().map(version_of)));
                 }
-                Err(error) => return Err(error.into()),
-            };
-            if is_stored.value {
-                return Ok(is_stored.with_value(update));
-            } else if client.now() >= give_up_at {
-                return Err(Error::TimedOut.into());
+                if client.now() >= give_up_at {
+                    return Err(Error::TimedOut.into());
+                }
             }
+            current = match found {
+                Some(found) => found,
+                None => client.read_version(&key).await?,
+            };
+            is_fresh = true;
         }
     }
+
+    async fn read_version(&self, key: &Bytes) -> Result<Reply<Version>> {
+        Ok(self.get_pair(key).await?.map(|pair| pair.as_ref().map(version_of)))
+    }
+
+    /// Stores `new` in `key`, or deletes the key without one, if `current` is still its version.
+    /// Otherwise the
+    /// result has the key's current pair, unless that has been lost.
+    async fn write_if_current(
+        &self,
+        key: &Bytes,
+        current: &Reply<Version>,
+        new: Option<Bytes>,
+    ) -> Result<Reply<TxnResult>> {
+        let write: Op = match (new, &current.value) {
+            (None, _) => DeleteRange::new(KeyRange::key(key.clone())).into(),
+            (Some(new), Some(_)) => Put { lease: None, ..Put::new(key, new) }.into(),
+            (Some(new), None) => Put::new(key, new).into(),
+        };
+        let modified = current.value.as_ref().map_or(Revision(0), |(_, modified)| *modified);
+        let txn = Txn::default()
+            .when(Compare::modified(key.clone(), Relation::Equal, modified))
+            .then(write)
+            .otherwise(Range::new(KeyRange::key(key.clone())));
+        match self.txn(txn.clone()).await {
+            Err(Error::ResultsLost { succeeded, revision }) => {
+                Ok(Reply { revision, ..current.with_value(TxnResult::new(succeeded, Vec::new())) })
+            }
+            Err(Error::Unknown { identity, reason, .. }) => {
+                Err(Error::Unknown { identity, reason, update: Some(Box::new(txn)) })
+            }
+            result => result,
+        }
+    }
+}
+
+fn version_of(pair: &KeyValue) -> (Bytes, Revision) {
+    (pair.value.clone(), pair.mod_revision)
 }

@@ -1,8 +1,12 @@
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Waker};
 use std::thread;
 
-use kvstore_client::{Error, Rejection, Update};
+use kvstore_client::{AsyncClient, Error, Options, Rejection, Update};
 use kvstore_test_cluster::TestCluster;
 
+use crate::add::check_counting;
 use crate::{LONG, SHORT, TestResult};
 
 fn add_one(old: Option<&[u8]>) -> Option<String> {
@@ -11,22 +15,67 @@ fn add_one(old: Option<&[u8]>) -> Option<String> {
 }
 
 #[test]
-fn concurrent_updates_lose_nothing_through_a_failover() -> TestResult {
-    let cluster = TestCluster::start(3);
+fn updates_are_linearizable_through_a_failover() {
+    check_counting(|client| {
+        client.update("count", add_one).unwrap().value.unwrap().parse().unwrap()
+    });
+}
+
+#[test]
+fn updates_of_one_client_take_turns_and_run_their_functions_once() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let (client, runs) = (cluster.client().with_timeout(2 * LONG), AtomicUsize::new(0));
+    let counted = |old: Option<&[u8]>| {
+        runs.fetch_add(1, Relaxed);
+        add_one(old)
+    };
     thread::scope(|scope| {
-        for worker in 0..4 {
-            let (cluster, client) = (&cluster, cluster.client());
-            scope.spawn(move || {
-                for round in 0..10 {
-                    client.update("count", add_one).unwrap();
-                    if (worker, round) == (0, 3) {
-                        cluster.kill(cluster.leader());
-                    }
-                }
-            });
+        for _ in 0..8 {
+            scope.spawn(|| (0..10).for_each(|_| _ = client.update("count", counted).unwrap()));
         }
     });
-    assert_eq!(cluster.client().get_text("count")?.value.as_deref(), Some("40"));
+    assert_eq!((runs.into_inner(), client.get_text("count")?.value.as_deref()), (80, Some("80")));
+    Ok(())
+}
+
+#[test]
+fn update_goes_ahead_without_its_turn_if_another_function_is_slow() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    let mut inner = None;
+    let outer = client.update("count", |old| {
+        inner.get_or_insert_with(|| client.with_timeout(10 * SHORT).update("count", add_one));
+        add_one(old)
+    })?;
+    assert_eq!(inner.ok_or("it has run")??.value.as_deref(), Some("1"));
+    assert_eq!(outer.value.as_deref(), Some("2"));
+    Ok(())
+}
+
+#[test]
+fn update_that_writes_nothing_does_not_rely_on_the_value_of_the_previous_one() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = AsyncClient::connect(Options::new([cluster.address(cluster.leader())]))?;
+    let other = cluster.client();
+    let context = &mut Context::from_waker(Waker::noop());
+    let mut first = pin!(client.update("key", |_| Some("first")));
+    let mut seen = None;
+    {
+        let mut second = pin!(client.update("key", |old| {
+            seen = old.map(<[u8]>::to_vec);
+            None::<&str>
+        }));
+        assert!(first.as_mut().poll(context).is_pending());
+        assert!(second.as_mut().poll(context).is_pending());
+        while first.as_mut().poll(context).is_pending() {
+            thread::yield_now();
+        }
+        other.put("key", "newer")?;
+        while second.as_mut().poll(context).is_pending() {
+            thread::yield_now();
+        }
+    }
+    assert_eq!(seen.as_deref(), Some(&b"newer"[..]));
     Ok(())
 }
 

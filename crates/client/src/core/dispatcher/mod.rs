@@ -417,6 +417,11 @@ impl Dispatcher {
         self.link_actions.push_back(Action::Dial { link, address });
     }
 
+    /// Returns an id that no call, watch or lease has, under which a future can wait.
+    pub(crate) fn take_id(&mut self) -> CallId {
+        self.calls.take_id()
+    }
+
     /// Returns whether any call is in progress.
     pub(crate) fn has_calls(&self) -> bool {
         !self.calls.is_empty()
