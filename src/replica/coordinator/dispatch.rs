@@ -107,12 +107,22 @@ impl Replica {
             timing != Timing::Read && self.needs_read_index_for_user(&pending)?;
         match timing {
             _ if pending.awaits_authorization => self.on_read(now, pending)?,
+            Timing::Now if self.follows_a_grant(&pending) => self.leases.arrived.push(pending),
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
             Timing::Read => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.arrived.push(pending),
         }
         Ok(())
+    }
+
+    /// Returns whether `pending` is a write that came directly after its connection's grant of a
+    /// lease. It must not overtake the grant, so that it can use the lease within the same commit.
+    fn follows_a_grant(&self, pending: &PendingRequest) -> bool {
+        let is_write = |it: &PendingRequest| matches!(it.request.body, RequestBody::Write(_));
+        self.leases.arrived.last().is_some_and(|last| {
+            last.client == pending.client && is_write(last) && is_write(pending)
+        })
     }
 
     /// Returns whether this node serves `pending`, redirects its client or parks it.

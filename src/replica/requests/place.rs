@@ -68,7 +68,8 @@ places! {
         /// retried writes wait here too, as does any request whose user must be checked again.
         /// All reads wait while an entry is partly applied or a snapshot is being loaded.
         Read,
-        /// `leases.arrived`: a grant or a renewal waits until this turn has read the clock again.
+        /// `leases.arrived`: a grant or a renewal waits until this turn has read the clock again. So
+        /// do the writes that follow a grant on its connection.
         LeaseArrival,
         /// `leases.renewals`: a renewal waits until its entry or its read index is applied.
         Renewal,

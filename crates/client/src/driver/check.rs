@@ -15,7 +15,7 @@ use kvstore_protocol::client::{
 use crate::core::{Error, Rejection, Result};
 
 /// Checks that the key and values of `operation` are within the size limits.
-pub(super) fn check_operation(operation: &Operation) -> Result<()> {
+pub(crate) fn check_operation(operation: &Operation) -> Result<()> {
     match operation {
         Operation::Delete { key } | Operation::Add { key, .. } => check_key(key),
         Operation::Put { key, value } => check_key(key).and_then(|()| check_value(value)),

@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvstore_core::time;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
-    LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn,
+    LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, StoreError, Txn, TxnResult,
 };
 
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;
 use crate::core::leases::LeaseStatus;
-use crate::core::{Pager, Reply, Result};
+use crate::core::{Error, Pager, Reply, Result};
+use crate::driver::check::check_operation;
 use crate::shared::State;
 
 /// Leases.
@@ -23,9 +25,7 @@ impl AsyncClient {
     /// [`Error::Store`](crate::Error::Store) if `ttl` is below 500 ms or too large, or if this
     /// client has used its share of the leases.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>> {
-        // Round up, so that the lease never ends earlier than the caller expects.
-        let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms)).await?;
+        let reply = self.write(grant(LeaseId::NONE, ttl)).await?;
         reply.try_map(part!(Outcome::LeaseGranted { id, .. } => id))
     }
 
@@ -97,10 +97,69 @@ impl AsyncClient {
         let client = self.for_coordination();
         let sent = self.now();
         let id = client.grant_lease(ttl).await?.value;
+        Ok(client.keep_lease(id, ttl, sent))
+    }
+
+    /// Grants the lease `id` like [`lease`](Self::lease), and runs `txn`, which uses that lease. The
+    /// two requests are sent together, so they usually need only one commit.
+    pub(super) async fn lease_with_txn(
+        &self,
+        id: LeaseId,
+        ttl: Duration,
+        txn: Txn,
+    ) -> Result<(AsyncLease, Result<Reply<TxnResult>>)> {
+        let client = self.for_coordination();
+        let (grant, write) = (grant(id, ttl), Operation::Txn(txn.clone()));
+        let [mut granting, writing] = client.begin_together(|driver, now, deadline| {
+            // Neither call may begin if the other is invalid.
+            check_operation(&write)?;
+            let granting = driver.write(now, deadline, grant.clone(), None)?;
+            Ok([granting, driver.write(now, deadline, write.clone(), None)?])
+        })?;
+        granting.outlives_future = true;
+        let sent = granting.began;
+        let mut unconfirmed = Unconfirmed { client: &client, id: Some(id) };
+        let granted = client.finish_write(granting, &grant).await;
+        unconfirmed.id.take_if(|_| granted.as_ref().err().is_none_or(Error::is_definite));
+        granted?;
+        let lease = client.keep_lease(id, ttl, sent);
+        let result = match client.finish_write(writing, &write).await {
+            // Requests have no guaranteed order, so the transaction can overtake the grant.
+            Err(Error::Store(StoreError::LeaseNotFound(_))) => {
+                client.until(sent + client.timeout).txn(txn).await
+            }
+            result => result.and_then(|reply| reply.try_map(part!(Outcome::Txn(result) => result))),
+        };
+        Ok((lease, result))
+    }
+
+    /// Starts renewing the lease `id`, whose grant was first sent at `sent`.
+    fn keep_lease(&self, id: LeaseId, ttl: Duration, sent: time::Instant) -> AsyncLease {
         let renewal =
             self.shared().update(|state| state.driver.dispatcher.keep_lease(id, ttl, sent));
-        Ok(AsyncLease { client, id, ttl, renewal, is_ended: false })
+        AsyncLease { client: self.clone(), id, ttl, renewal, is_ended: false }
     }
+}
+
+/// Revokes a lease whose grant was abandoned or has an unknown outcome, because it may have a key
+/// already. This does not wait for the grant's response, since the process may be about to exit.
+struct Unconfirmed<'a> {
+    client: &'a AsyncClient,
+    id: Option<LeaseId>,
+}
+
+impl Drop for Unconfirmed<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.client.shared().clean_up(|state| state.revoke_detached(id, self.client.timeout));
+        }
+    }
+}
+
+fn grant(id: LeaseId, ttl: Duration) -> Operation {
+    // Round up, so that the lease never ends earlier than the caller expects.
+    let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+    Operation::grant_lease(id, ttl_ms)
 }
 
 /// A lease that renews itself, from [`AsyncClient::lease`]. Dropping it revokes the lease, without

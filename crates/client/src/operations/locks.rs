@@ -12,7 +12,7 @@ use futures_core::Stream;
 use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, EventKind, KeyRange, KeyValue, Range, SortTarget, StoreError,
+    Compare, EventKind, KeyRange, KeyValue, Range, SortTarget, StoreError, TxnResult,
 };
 
 use super::leases::AsyncLease;
@@ -78,9 +78,8 @@ impl AsyncClient {
     ) -> Result<Option<AsyncLock>> {
         let prefix = prefix_of(name.as_ref())?;
         let until = self.now() + self.timeout;
-        let lease = self.lease(ttl).await?;
-        let id = lease.id();
-        let result = match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
+        let (id, joined) = AsyncLock::join_with_new_lease(self, ttl, prefix, b"").await?;
+        let result = match joined {
             Ok(lock) => {
                 let has_joined = |standing: &Standing| *standing != Standing::Joining;
                 if lock.queued.wait(until, has_joined).await == Some(Standing::Queued) {
@@ -112,7 +111,8 @@ impl AsyncClient {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
         let acquire = async {
-            AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await
+            let (_, joined) = AsyncLock::join_with_new_lease(self, ttl, prefix, value).await?;
+            joined?.wait(NEVER).await
         };
         deadline.limit(self, acquire, Error::LockTimedOut).await
     }
@@ -268,8 +268,33 @@ impl AsyncLock {
         }
         let request = LockRequest::new(prefix, lease.id());
         let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
+        Self::of_reply(client, lease, request, &reply)
+    }
+
+    /// Grants a lease, and joins the queue with it. Fails if the grant does, and otherwise returns
+    /// the lease's id with the result of joining.
+    async fn join_with_new_lease(
+        client: &AsyncClient,
+        ttl: Duration,
+        prefix: Bytes,
+        value: &[u8],
+    ) -> Result<(LeaseId, Result<Self>)> {
+        // The client picks the id, so that it need not wait for the grant to name the key.
+        #[expect(clippy::disallowed_methods, reason = "the id must be unique among all clients")]
+        let id = LeaseId(rand::random_range(1..=i64::MAX));
+        let request = LockRequest::new(prefix, id);
+        let (lease, reply) = client.lease_with_txn(id, ttl, request.txn(copy(value))).await?;
+        Ok((id, reply.and_then(|reply| Self::of_reply(client, lease, request, &reply))))
+    }
+
+    fn of_reply(
+        client: &AsyncClient,
+        lease: AsyncLease,
+        request: LockRequest,
+        reply: &Reply<TxnResult>,
+    ) -> Result<Self> {
         let contender = client.shared().update(|state| {
-            request.into_contender(&mut state.driver.dispatcher, (lease.renewal, lease.ttl), &reply)
+            request.into_contender(&mut state.driver.dispatcher, (lease.renewal, lease.ttl), reply)
         })?;
         let key = contender.key().clone();
         let queued = Queued { client: client.clone(), contender: Mutex::new(contender) };

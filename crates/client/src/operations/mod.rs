@@ -387,8 +387,17 @@ impl AsyncClient {
             Operation::GrantLease { id, .. } => id == LeaseId::NONE && self.write_id.is_none(),
             _ => matches!(operation, Operation::RevokeLease { .. }),
         };
+        self.finish_write(call, &operation).await
+    }
+
+    /// Waits for the outcome of `call`, which applies `operation`.
+    async fn finish_write(
+        &self,
+        call: RunningCall<'_>,
+        operation: &Operation,
+    ) -> Result<Reply<Outcome>> {
         let response = call.result().await?;
-        let response = match Pager::after_write(&operation, response)? {
+        let response = match Pager::after_write(operation, response)? {
             ControlFlow::Break(response) => response,
             ControlFlow::Continue(pager) => self.read_all(pager, false).await?,
         };
@@ -422,13 +431,28 @@ impl AsyncClient {
         &self,
         begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId>,
     ) -> Result<RunningCall<'_>> {
-        let (id, began) = self.shared().begin(|state| {
+        let [call] =
+            self.begin_together(|driver, now, deadline| Ok([begin(driver, now, deadline)?]))?;
+        Ok(call)
+    }
+
+    /// Begins several calls like [`begin`](Self::begin), and sends their requests together.
+    fn begin_together<const N: usize>(
+        &self,
+        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<[CallId; N]>,
+    ) -> Result<[RunningCall<'_>; N]> {
+        let (ids, began) = self.shared().begin(|state| {
             let now = state.now();
-            begin(&mut state.driver, now, now + self.timeout).map(|id| (id, now))
+            begin(&mut state.driver, now, now + self.timeout).map(|ids| (ids, now))
         })?;
-        // Build the `RunningCall` outside the client's lock, because its destructor takes that
-        // lock.
-        Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
+        // Build each `RunningCall` outside the client's lock, because its destructor takes that lock.
+        Ok(ids.map(|id| RunningCall {
+            client: self,
+            id,
+            began,
+            outlives_future: false,
+            is_finished: false,
+        }))
     }
 
     /// Returns a clone for the requests of a lease, lock or election. Those need current data, and
