@@ -1,20 +1,24 @@
 //! A local copy of the keys with one prefix, which a thread keeps current with a watch.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_core::types::Revision;
-use kvstore_protocol::client::{EventKind, KeyRange, KeyValue, Range, StoreError};
+use kvstore_protocol::client::{
+    EventKind, KeyRange, KeyValue, Range, RequestBody, ResponseBody, StoreError,
+};
+use rpds::RedBlackTreeMapSync;
 
 use super::{AsyncClient, AsyncWatcher, Deadline, copy};
 use crate::core::dispatcher::CallId;
-use crate::core::{Changes, Error, Result};
+use crate::core::{Changes, Error, Result, WatchOptions};
 
 /// How often an idle mirror updates its revision and its connection's state, which no event of a
 /// watch announces. It is also the pause between two attempts to reload.
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
+/// How long a load waits for events before it asks for its watch's progress again.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
 /// Mirrors.
 impl AsyncClient {
@@ -70,13 +74,11 @@ pub struct AsyncMirror {
     dropped: Deadline,
 }
 
-/// The contents of a mirror at one revision. It never changes, and cloning it is cheap.
-///
-/// If a snapshot still exists when the next change arrives, the mirror copies its index of the keys,
-/// though not their values. Keep the snapshots of a large mirror only briefly.
+/// The contents of a mirror at one revision. It never changes, and cloning or keeping it is cheap.
 #[derive(Clone, Debug)]
 pub struct MirrorSnapshot {
-    pairs: Arc<BTreeMap<Bytes, KeyValue>>,
+    /// Snapshots share all but the changed paths of this map.
+    pairs: RedBlackTreeMapSync<Bytes, KeyValue>,
     revision: Revision,
     /// The number of changes and reloads so far. Unlike the revision, it rises after a rollback.
     generation: u64,
@@ -185,7 +187,7 @@ impl MirrorSnapshot {
         for event in changes.events {
             match event.kind {
                 EventKind::Put => self.insert(event.pair),
-                EventKind::Delete => _ = Arc::make_mut(&mut self.pairs).remove(&event.pair.key),
+                EventKind::Delete => _ = self.pairs.remove_mut(&event.pair.key),
             }
         }
         self.revision = changes.revision;
@@ -195,7 +197,7 @@ impl MirrorSnapshot {
     /// Stores a copy of `pair`, whose bytes would otherwise keep a whole response in memory.
     fn insert(&mut self, pair: KeyValue) {
         let pair = KeyValue { key: copy(&pair.key), value: copy(&pair.value), ..pair };
-        Arc::make_mut(&mut self.pairs).insert(pair.key.clone(), pair);
+        self.pairs.insert_mut(pair.key.clone(), pair);
     }
 }
 
@@ -253,24 +255,56 @@ impl LocalCopy {
     }
 }
 
-/// Reads `keys`, and watches them from the next revision. Starts again if a compaction overtakes
-/// either step, and fails if that still happens after the client's timeout.
+/// Reads `keys`, and returns them with a watch that continues from them. Starts again if a compaction
+/// overtakes the watch, and fails if that still happens after the client's timeout.
 async fn load(client: &AsyncClient, keys: &KeyRange) -> Result<(MirrorSnapshot, AsyncWatcher)> {
     let give_up_at = client.now() + client.timeout;
     loop {
-        let attempt = async {
-            let read = client.range(Range::new(keys.clone())).await?;
-            let revision = read.revision;
-            let create_by = Some(client.now() + client.timeout);
-            let watcher = client.watch_after(keys.clone(), revision, create_by).created().await?;
-            let mut snapshot = MirrorSnapshot { pairs: Arc::default(), revision, generation: 0 };
-            read.value.pairs.into_iter().for_each(|pair| snapshot.insert(pair));
-            Ok((snapshot, watcher))
-        };
-        match attempt.await {
+        match try_load(client, keys).await {
             Err(Error::Store(StoreError::Compacted { .. })) if client.now() < give_up_at => {}
             Err(Error::Store(StoreError::Compacted { .. })) => return Err(Error::TimedOut),
             result => return result,
         }
     }
+}
+
+/// Loads `keys` without reading the past, which a busy store may compact faster than the pages arrive.
+///
+/// The watch begins first, and each page is read at the latest revision. Applying all the watch's
+/// events up to the last page's revision then corrects every key that has changed meanwhile.
+async fn try_load(client: &AsyncClient, keys: &KeyRange) -> Result<(MirrorSnapshot, AsyncWatcher)> {
+    let mut watcher = client.watch(keys.clone(), WatchOptions::default()).await?;
+    let pairs = RedBlackTreeMapSync::new_sync();
+    let mut snapshot = MirrorSnapshot { pairs, revision: watcher.revision(), generation: 0 };
+    let mut rest = keys.clone();
+    let last_read = loop {
+        let body = RequestBody::Range { range: Range::new(rest.clone()), stale: false };
+        let page = client.call(body, part!(ResponseBody::Range(page) => page)).await?;
+        let next = page.value.pairs.last().filter(|_| page.value.more);
+        let next = next.map(|last| Bytes::from([&last.key[..], b"\0"].concat()));
+        if page.value.more && next.is_none() {
+            return Err(Error::unexpected_result());
+        }
+        client.shared().lock().driver.dispatcher.watches.mark_read(watcher.id, page.revision);
+        page.value.pairs.into_iter().for_each(|pair| snapshot.insert(pair));
+        match next {
+            Some(start) => rest.start = start,
+            None => break page.revision,
+        }
+    };
+    let give_up_at = client.now() + client.timeout;
+    while watcher.revision() < last_read && watcher.progress().await? < last_read {
+        // The node lags, or reports the position of a slower watch on the same connection.
+        let mut wait = CATCH_UP_PAUSE;
+        while watcher.revision() < last_read
+            && let Some(changes) = watcher.next_timeout(wait).await?
+        {
+            snapshot.apply(changes);
+            wait = Duration::ZERO;
+        }
+        if client.now() >= give_up_at {
+            return Err(Error::TimedOut);
+        }
+    }
+    Ok((MirrorSnapshot { revision: watcher.revision(), generation: 0, ..snapshot }, watcher))
 }

@@ -73,6 +73,31 @@ fn mirror_reloads_after_a_compaction_and_reports_its_connection() -> TestResult 
 }
 
 #[test]
+fn mirror_of_several_pages_starts_whole_while_every_revision_is_compacted() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let (reader, writer) = (cluster.client(), cluster.client());
+    for number in 0..24 {
+        writer.put(format!("c/filler{number}"), vec![b'x'; 1 << 20])?;
+    }
+    // These two keys are on the first and the last page, and always have the same value.
+    let put_both = |n: u32| {
+        let [first, last] = ["c/a", "c/z"].map(|key| Put::new(key, n.to_string()));
+        let revision = writer.txn(Txn::default().then(first).then(last)).unwrap().revision;
+        writer.compact(revision).unwrap();
+    };
+    put_both(0);
+    let snapshot = thread::scope(|scope| {
+        let loading = scope.spawn(|| reader.with_timeout(LONG).mirror("c/")?.snapshot());
+        (1..).take_while(|_| !loading.is_finished()).for_each(put_both);
+        loading.join().unwrap()
+    })?;
+    let [first, last] = ["c/a", "c/z"].map(|key| snapshot.get(key).unwrap());
+    assert_eq!((&first.value, first.mod_revision), (&last.value, snapshot.revision()));
+    assert_eq!(snapshot.pairs().len(), 26);
+    Ok(())
+}
+
+#[test]
 fn mirror_reports_the_error_that_ends_its_watch() -> TestResult {
     let directory = || tempfile::TempDir::new();
     let (old, new, port) = (directory()?, directory()?, kvstore_local_cluster::free_ports(1)?);

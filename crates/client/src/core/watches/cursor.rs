@@ -52,8 +52,8 @@ pub(super) struct Cursor {
     /// The revision up to which all events have been received. `None` until a watch that starts at
     /// the current revision has learned which one that is.
     complete: Option<Revision>,
-    /// The part of `complete` that the store is known to have reached. It is lower only for a watch
-    /// that starts in the future, or has no stream yet.
+    /// The revision that the store is known to have reached. It is lower than `complete` only for a
+    /// watch that starts in the future, or has no stream yet.
     reached: Revision,
     buffer: VecDeque<Changes>,
     pub(super) buffered_bytes: u64,
@@ -99,6 +99,11 @@ impl Cursor {
     /// Records that the store has already reached the revision before the watch's start.
     pub(super) fn on_start_reached(&mut self) {
         self.reached = self.complete.unwrap_or_default();
+    }
+
+    /// Records that a linearizable read has found the store at `revision`.
+    pub(super) fn on_read(&mut self, revision: Revision) {
+        self.reached = self.reached.max(revision);
     }
 
     /// Returns whether a store whose linearizable revision is `revision` has lost revisions that

@@ -171,6 +171,12 @@ impl Watches {
         self.get_mut(id).cursor.on_start_reached();
     }
 
+    /// Declares that the watch's consumer has read the store at `revision`, so that the watch also
+    /// ends if the store is rolled back to before that.
+    pub(crate) fn mark_read(&mut self, id: WatchId, revision: Revision) {
+        self.get_mut(id).cursor.on_read(revision);
+    }
+
     pub(super) fn close(&mut self, id: WatchId) {
         self.cancel_stream(id);
         self.updated.remove(&id);

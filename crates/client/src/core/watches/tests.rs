@@ -432,3 +432,10 @@ fn watch_that_follows_a_read_notices_a_rollback_before_its_first_stream() {
     script.watches.mark_start_reached(WATCH);
     assert_eq!(resume_at(&mut script, 19), ROLLED_BACK);
 }
+
+#[test]
+fn watch_notices_a_rollback_to_before_a_read_that_it_has_not_caught_up_with() {
+    let mut script = Script::streaming(5);
+    script.watches.mark_read(WATCH, Revision(20));
+    assert_eq!(resume_at(&mut script, 19), ROLLED_BACK);
+}
