@@ -1,7 +1,7 @@
 # Shortcuts for cargo commands. `make help` lists the targets, each with the text after its `##`.
 
 .PHONY: programs all shipped book animation deb dist test ci check-all planted mutants demo soak careless fuzz
-.PHONY: partitions compare capacity conversion slow churn loads conformance machines clean help
+.PHONY: partitions embedded compare capacity conversion slow churn loads conformance machines clean help
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -107,6 +107,10 @@ fuzz: ## Runs the fuzz targets.
 # failovers. See docs/internals/failover.md.
 partitions: ## Measures the failover after the leader's links are cut.
 	cargo bench --bench partitions -- $(OPTIONS)
+
+# Needs the Debian packages cmake and libsqlite3-dev, for Hiqlite. See docs/performance.md.
+embedded: ## Compares an embedded cluster with Hiqlite.
+	cargo run --locked --release --manifest-path benches/embedded/Cargo.toml --target-dir target/embedded
 
 # Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader
 # kill. Needs the Debian packages golang-go, golang-etcd-server-dev, nghttp2-client,
