@@ -185,8 +185,13 @@ impl World {
             self.nodes[node].slow_until = (Instant::ZERO, Duration::ZERO);
             self.nodes[node].disk.set_capacity(u64::MAX);
             if let Some(process) = &mut self.nodes[node].process {
+                let was_paused = process.schedule.paused_until > self.now;
                 process.schedule.paused_until = self.now;
                 self.nodes[node].disk.set_fault(sim_disk::Fault::None);
+                if was_paused {
+                    // Its next turn is still scheduled for the former end of the pause.
+                    self.schedule_turn_when_free(node);
+                }
             }
             self.queue.add(self.now, SimEvent::Start { node });
             let to_dial = if self.is_bytes() { 0 } else { node };
