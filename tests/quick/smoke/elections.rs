@@ -16,14 +16,15 @@ fn observer_learns_of_each_leader_and_of_each_vacancy() -> Result<()> {
     };
     assert_leader(None)?;
     // The oldest candidate leads, although its key sorts last.
-    client.put("job/b", "first")?;
-    client.put("job/a", "second")?;
+    let lease = client.grant_lease(std::time::Duration::from_secs(3_600))?.value;
+    client.put_with_lease("job/b", "first", lease)?;
+    client.put_with_lease("job/a", "second", lease)?;
     assert_leader(Some("first"))?;
     client.delete("job/b")?;
     assert_leader(Some("second"))?;
     client.delete("job/a")?;
     assert_leader(None)?;
-    client.put("job/c", "third")?;
+    client.put_with_lease("job/c", "third", lease)?;
     assert_leader(Some("third"))?;
 
     let values = leaders.take(3).map(|leader| Ok(leader?.value)).collect::<Result<Vec<_>>>()?;

@@ -81,10 +81,8 @@ fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()>
     let other = cluster.client()?;
     let never = Deadline::never();
     run(client.put("connected", ""))?;
-    // The future waits for its lease, for its place in the queue, and for its turn.
-    for (polls, is_answered) in
-        [(1, false), (1, true), (2, false), (2, true), (3, false), (3, true)]
-    {
+    // The future waits for its lease and its place in the queue together, and then for its turn.
+    for (polls, is_answered) in [(1, false), (1, true), (2, false), (2, true), (3, false)] {
         let holder = other.lock("job", LONG, &never)?;
         let task = Task::new();
         let mut future = Box::pin(client.lock("job", LONG, &never));
