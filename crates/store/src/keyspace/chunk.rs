@@ -350,20 +350,29 @@ impl<'a> Tail<'a> {
     ) -> impl Iterator<Item = usize> + use<'a> {
         let key = move |at: &u16| self.chunk.pairs.key((*at).into());
         let mut rest = self.search(kind, keys);
-        let of_next_key = std::iter::from_fn(move || {
-            let next = key(if descending { rest.last()? } else { rest.first()? });
-            if descending {
-                rest.split_off(rest.partition_point(|at| key(at) < next)..)
-            } else if rest.get(1).is_none_or(|at| key(at) != next) {
-                rest.split_off(..1)
+        // Comparing positions is much cheaper than reading keys, and the tail of a transaction that
+        // reads its own revision has only a few of the chunk's changes.
+        let is_in_tail = move |at: &u16| self.contains(*at);
+        if keys.end == RangeEnd::Single {
+            // The changes of one key are sorted by age, so they need no scan.
+            rest = &rest[rest.partition_point(|at| !is_in_tail(at))..];
+        }
+        std::iter::from_fn(move || {
+            let oldest = if descending {
+                rest = &rest[..=rest.iter().rposition(is_in_tail)?];
+                let next = key(rest.last()?);
+                let changes = rest.split_off(rest.partition_point(|at| key(at) < next)..)?;
+                changes[changes.partition_point(|at| !is_in_tail(at))]
             } else {
-                rest.split_off(..rest.partition_point(|at| key(at) == next))
-            }
-        });
-        of_next_key.filter_map(move |changes| {
-            changes
-                .get(changes.partition_point(|at| !self.contains(*at)))
-                .map(|at| usize::from(*at))
+                rest = &rest[rest.iter().position(is_in_tail)?..];
+                let oldest = rest.split_off_first()?;
+                let has_same_key = |at: &u16| key(at) == key(oldest);
+                if rest.first().is_some_and(has_same_key) {
+                    rest = &rest[rest.partition_point(has_same_key)..];
+                }
+                *oldest
+            };
+            Some(oldest.into())
         })
     }
 

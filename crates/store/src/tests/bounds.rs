@@ -501,6 +501,27 @@ fn page_of_the_past_equals_the_page_of_that_time_and_costs_little_more() {
 }
 
 #[test]
+fn read_of_the_past_that_begins_within_a_chunk_skips_its_earlier_changes() {
+    let mut driver = Driver::new();
+    let mut pages = Vec::new();
+    let ranges = [false, true].map(|descending| Range { descending, ..everything() });
+    for round in 0..40_u8 {
+        driver.put("hot", vec![round]);
+        driver.put(vec![round * 5], "queued");
+        if let Some(oldest) = round.checked_sub(3) {
+            driver.txn(Txn::default().then(DeleteRange::new(KeyRange::key(vec![oldest * 5]))));
+        }
+        for range in &ranges {
+            let page = driver.state.range_counted(range, usize::MAX, &mut 0).unwrap();
+            pages.push((Range { revision: driver.state.revision(), ..range.clone() }, page));
+        }
+    }
+    for (range, page) in pages {
+        assert_eq!(driver.state.range_counted(&range, usize::MAX, &mut 0), Ok(page));
+    }
+}
+
+#[test]
 fn counts_do_not_examine_the_whole_range() {
     let driver = filled();
     let mut work_bytes = 0;
