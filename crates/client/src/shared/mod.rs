@@ -53,7 +53,7 @@ pub(super) struct Shared(Mutex<State>);
 pub(super) struct State {
     pub(super) driver: Driver,
     pub(super) clock: Clock,
-    /// When `driver` or a waiter's timer needs the next turn.
+    /// When the next turn begins at the latest. It is early enough for `driver` and every waiter.
     next_turn: Instant,
     /// The number of turns so far.
     turns: u64,
@@ -298,7 +298,11 @@ impl State {
     pub(super) fn turn(&mut self) {
         let now = self.now();
         self.turns += 1;
-        self.next_turn = self.driver.turn(now);
+        self.poller.interrupt_if_overdue(now);
+        // A turn that is no longer needed stays scheduled. The next call's timers are later than it,
+        // so that call need not interrupt the thread that is polling.
+        let scheduled = if now < self.next_turn { self.next_turn } else { Instant::MAX };
+        self.next_turn = self.driver.turn(now).min(scheduled);
         while let Some((call, result)) = self.driver.next_finished() {
             self.results.insert(call, result);
             self.waiters.notify(call);
@@ -359,5 +363,25 @@ impl Drop for Locked<'_> {
             // One task's panic must not end the thread that serves all others.
             _ = panic::catch_unwind(AssertUnwindSafe(|| waker.wake()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheduled_turn_outlasts_its_reason_but_not_its_time() {
+        let endpoints = ["127.0.0.1:15000".to_owned()];
+        let handle = Handle::new(&endpoints, None, None, Mode::Blocking).unwrap();
+        let mut state = handle.shared.lock();
+        let scheduled = state.now() + Duration::from_hours(1);
+        state.turn_by(scheduled);
+        state.turn();
+        assert_eq!(state.next_turn, scheduled);
+
+        state.turn_by(Instant::ZERO);
+        state.turn();
+        assert_eq!(state.next_turn, Instant::MAX);
     }
 }

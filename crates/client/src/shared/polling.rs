@@ -128,6 +128,14 @@ impl Poller {
         }
     }
 
+    /// Interrupts the thread that is polling, if it should have returned by `now`. Its timeout does
+    /// not count a suspend, so it could otherwise sleep through the timers that are set after one.
+    pub(super) fn interrupt_if_overdue(&mut self, now: Instant) {
+        if self.returns_by <= now {
+            self.return_by(Instant::ZERO);
+        }
+    }
+
     /// Wakes the background thread, whether it is polling, parked or resting.
     pub(super) fn wake_background(&mut self) {
         self.return_by(Instant::ZERO);
@@ -364,5 +372,23 @@ fn wait_for_events(poll: &mut Poll, events: &mut Events, timeout: Duration) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::Interrupted => events.clear(),
         Err(error) => panic!("poll failed: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn poll_is_interrupted_only_once_it_is_overdue() {
+        let (mut poller, _registration) = Poller::new(Mode::Async).unwrap();
+        let (mut poll, mut events) = poller.idle.take().unwrap();
+        let after = |seconds| Instant::ZERO + Duration::from_secs(seconds);
+        poller.returns_by = after(10);
+        for (now, is_interrupted) in [(after(9), false), (after(60), true), (after(61), false)] {
+            poller.interrupt_if_overdue(now);
+            wait_for_events(&mut poll, &mut events, Duration::ZERO);
+            assert_eq!(!events.is_empty(), is_interrupted, "at {now:?}");
+        }
     }
 }

@@ -1,11 +1,12 @@
 //! Registers each pending future with its waker, its time limit, and the calls, watches or leases
 //! that it waits for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use kvstore_core::time::Instant;
+use rustc_hash::FxHashMap;
 
 use super::{Shared, State};
 use crate::core::dispatcher::CallId;
@@ -14,8 +15,9 @@ use crate::core::dispatcher::CallId;
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     /// The wakers of the waiters that have not been notified since their last poll.
-    wakers: BTreeMap<u64, Waker>,
+    wakers: FxHashMap<u64, Waker>,
     keys: BTreeSet<(CallId, u64)>,
+    /// The time limits of the waiters that have one.
     timers: BTreeSet<(Instant, u64)>,
     /// The wakers to call once the lock is released.
     pub(super) due: Vec<Waker>,
@@ -88,8 +90,10 @@ impl Waiter {
         let number = *self.number.insert(waiters.last_number);
         waiters.wakers.insert(number, waker);
         waiters.keys.extend(self.keys.iter().map(|key| (*key, number)));
-        waiters.timers.insert((self.until, number));
-        state.turn_by(self.until);
+        if self.until < Instant::MAX {
+            waiters.timers.insert((self.until, number));
+            state.turn_by(self.until);
+        }
         Poll::Pending
     }
 
