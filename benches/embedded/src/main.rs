@@ -28,7 +28,10 @@ const ROWS: [(&str, Call, usize); 10] = [
     ("One lock", Call::Lock, 1),
     ("One lock", Call::Lock, 64),
 ];
-const ROW_TIME: Duration = Duration::from_secs(2);
+const ROW_TIME: Duration = Duration::from_secs(1);
+/// How often each store is measured. The speed of a shared machine drifts within minutes, so the
+/// stores take turns.
+const ROUNDS: usize = 5;
 
 /// The speed of one store in one row.
 #[derive(Clone, Copy)]
@@ -47,8 +50,15 @@ fn main() -> Result<()> {
 
 /// Measures each store in a process of its own, so that it pays only for its own threads.
 fn compare() -> Result<()> {
-    let [ours, synced, default] = STORES.map(run_child);
-    let (ours, synced, default) = (ours?, synced?, default?);
+    let mut runs = STORES.map(|_| Vec::new());
+    for round in 1..=ROUNDS {
+        eprintln!("round {round} of {ROUNDS}");
+        for (store, runs) in STORES.iter().zip(&mut runs) {
+            runs.push(run_child(store)?);
+        }
+    }
+    let [ours, synced, default] = runs.map(median_speeds);
+    println!("Each rate is the median of {ROUNDS} rounds, and has the CPU time of that round.");
     println!("kvstore and Hiqlite sync each write on a majority before they respond.");
     println!("Hiqlite's default responds first, and syncs every 200 ms.");
     println!("Both release a lock in the background. Hiqlite has no update, so it adds instead.\n");
@@ -64,6 +74,14 @@ fn compare() -> Result<()> {
         println!("{name:22}{tasks:5}{rates}{times}{ratios}");
     }
     Ok(())
+}
+
+/// Returns for each row the speed of the run that had the median rate in that row.
+fn median_speeds(mut runs: Vec<[Speed; ROWS.len()]>) -> [Speed; ROWS.len()] {
+    array::from_fn(|row| {
+        runs.sort_by(|a, b| a[row].calls_per_second.total_cmp(&b[row].calls_per_second));
+        runs[runs.len() / 2][row]
+    })
 }
 
 fn run_child(store: &str) -> Result<[Speed; ROWS.len()]> {
