@@ -3,8 +3,8 @@
 //!
 //! Before its node runs, `kv_etcd` *surveys* the other members: it asks each peer port for its
 //! member list and the end of its log. The watchdog repeats that twice per second for the members
-//! to which the running node has no link. `etcd/docs/starting.md` lists the resulting messages
-//! for operators, and the cases that the rules cannot detect.
+//! to which the running node has no link. `etcd/docs/starting.md` explains some of the resulting
+//! messages to operators, and lists the cases that the rules cannot detect.
 //!
 //! # Terms
 //!
