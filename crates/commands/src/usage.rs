@@ -49,6 +49,11 @@ impl Level {
         }
     }
 
+    /// Returns whether all the usage so far belongs to one segment.
+    pub(crate) fn has_one_row(&self) -> bool {
+        self.largest.len() == 1 && self.other_count == 0
+    }
+
     /// Returns the prefix or the key that `item` stands for.
     pub(crate) fn path_of(&self, item: &SegmentUsage) -> Vec<u8> {
         [&self.prefix[..], &item.segment].concat()

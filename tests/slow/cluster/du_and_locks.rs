@@ -56,6 +56,28 @@ fn du_descends_to_the_prefix_that_has_filled_the_quota() -> Result<()> {
 }
 
 #[test]
+fn du_skips_a_level_only_if_all_its_pages_have_one_prefix() -> Result<()> {
+    // These keys need several pages.
+    const KEYS: u64 = 1_500;
+    let cluster = bootstrapped(1)?;
+    let client = client_of(&cluster, &[0], TIMEOUT)?;
+    let put = |number| Put::new(format!("/app/jobs/{number:04000}"), "");
+    client.txn((0..KEYS).map(put).fold(Txn::default(), Txn::then))?;
+    let levels = || -> Result<Value> {
+        let report = kv(&cluster, 0, "--json du")?.json();
+        let levels = report["levels"].as_array().into_iter().flatten();
+        Ok(levels.map(|level| json!([level["prefix"], level["total"]["changes"]])).collect())
+    };
+    assert_eq!(levels()?, json!([["/app/jobs/", KEYS]]));
+
+    // Only the history has this key, and it comes after all the others.
+    client.put("/app/last", "")?;
+    client.delete("/app/last")?;
+    assert_eq!(levels()?, json!([["/app/", KEYS + 2], ["/app/jobs/", KEYS]]));
+    Ok(())
+}
+
+#[test]
 fn du_finds_deleted_keys_in_the_history() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = client_of(&cluster, &[0], TIMEOUT)?;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvstore_cli::{ProgressReporter, print_error};
 use kvstore_client::Error;
 use kvstore_client::unstable::Admin;
-use kvstore_protocol::client::{KeyRange, Range, Txn, UsageCursor};
+use kvstore_protocol::client::{KeyRange, Range, RangeEnd, Txn, UsageCursor};
 
 use super::coordination::is_closed;
 use super::{DONE, Runner, done};
@@ -36,13 +36,13 @@ impl Runner<'_> {
         let mut levels: Vec<Level> = Vec::new();
         let mut lease_bytes = 0;
         let mut next = Some(Level { prefix: self.settings.name(prefix)?, ..Level::default() });
-        for _ in 0..MAX_PASSES {
+        for pass in 1..=MAX_PASSES {
             let Some(empty) = next else { break };
             // Drop the previous level if it has only one segment, because the next level then shows
             // the same keys in more detail.
-            levels.pop_if(|level| level.largest.len() == 1 && level.other_count == 0);
+            levels.pop_if(|level| level.has_one_row());
             let level;
-            (level, lease_bytes) = self.break_down(empty, limit, &counted)?;
+            (level, lease_bytes) = self.break_down(empty, limit, pass < MAX_PASSES, &counted)?;
             next = level.dominant();
             levels.push(level);
         }
@@ -54,10 +54,14 @@ impl Runner<'_> {
     /// Reads all pages of the usage below the prefix of `level`, and returns the filled level with
     /// the bytes that leases count towards the quota. Adds the number of keys and changes to
     /// `counted`.
+    ///
+    /// If `may_skip` is set, stops after the first page once it is certain that the next level will
+    /// have all the keys. The level's sums are then incomplete.
     fn break_down(
         &self,
         mut level: Level,
         limit: usize,
+        mut may_skip: bool,
         counted: &AtomicU64,
     ) -> Result<(Level, u64), Error> {
         let mut from = UsageCursor::default();
@@ -72,8 +76,24 @@ impl Runner<'_> {
                 level.keep_largest(limit);
                 return Ok((level, page.lease_bytes));
             };
+            if std::mem::take(&mut may_skip) && self.has_only_one_prefix(&level)? {
+                return Ok((level, page.lease_bytes));
+            }
             from = next;
         }
+    }
+
+    /// Returns whether `level`, which has its first page, has one row that stands for a longer prefix,
+    /// and the store has no key or change for a later row.
+    fn has_only_one_prefix(&self, level: &Level) -> Result<bool, Error> {
+        let Some(below) =
+            level.dominant().filter(|below| level.has_one_row() && !below.is_numbered)
+        else {
+            return Ok(false);
+        };
+        let RangeEnd::Before(key) = KeyRange::prefix(below.prefix).end else { return Ok(true) };
+        let after = UsageCursor { key, ..UsageCursor::default() };
+        Ok(self.client.usage(&level.prefix, after)?.value.segments.is_empty())
     }
 
     /// Prints the locks and elections whose keys start with `prefix`.
