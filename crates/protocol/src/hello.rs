@@ -293,8 +293,8 @@ pub struct ServerHello {
     pub cluster_version: u32,
     /// The node's [`PROTOCOL_VERSION`], or 0 for a build from before the first release.
     pub protocol_version: u32,
-    /// The node's configured minimum election timeout in milliseconds, or 0 for a node of release
-    /// 0.4.0. Read it with [`Self::election_timeout`].
+    /// The node's configured minimum election timeout in milliseconds. Read it with
+    /// [`Self::election_timeout`].
     pub election_timeout_ms: u32,
 }
 

@@ -25,8 +25,6 @@ use crate::replica::transport::Transport;
 
 /// A large probe counts as dropped once its echo is this much later than a round trip explains.
 pub(super) const DROPPED_AFTER: Duration = Duration::from_millis(LinkProbe::DROPPED_MS);
-/// The padding of a large probe, in bytes. It fills a jumbo frame.
-const PADDING: usize = 10_000;
 /// The time between two small probes of a link.
 const SMALL_PERIOD: Duration = Duration::from_millis(500);
 /// How many small probes in a row a link must have echoed to count as steady.
@@ -156,7 +154,7 @@ impl LinkProbes {
             let round_trip = now.since(Instant::from_nanos(echo.sent_at)).min(DROPPED_AFTER);
             self.in_flight =
                 Some(InFlight { to: from, deadline: now + round_trip + DROPPED_AFTER });
-            self.outbox.push((from, probe(now, vec![0; PADDING].into())));
+            self.outbox.push((from, probe(now, vec![0; LinkProbe::PADDING].into())));
         }
     }
 
@@ -177,7 +175,8 @@ impl LinkProbes {
         });
         let is_needed = others.count() + 1 < raft.log().voters().majority();
         // Do not probe while many entries are in flight, because the probe would wait behind them.
-        progress.in_flight_bytes < PADDING && (!is_needed || self.has_good_links(raft, to))
+        progress.in_flight_bytes < LinkProbe::PADDING
+            && (!is_needed || self.has_good_links(raft, to))
     }
 
     /// Records the outcome of the large probe that was sent to `to`.
@@ -187,7 +186,7 @@ impl LinkProbes {
         link.wait = match outcome {
             Outcome::Echoed => LARGE_PERIOD,
             Outcome::Dropped => {
-                log::debug!("node {to} has not echoed a probe of {PADDING} bytes");
+                log::debug!("node {to} has not echoed a probe of {} bytes", LinkProbe::PADDING);
                 (link.wait * 2).clamp(LARGE_PERIOD, MAX_WAIT)
             }
         };

@@ -6,7 +6,7 @@
 //! difference when it applies the new leader's no-op.
 //!
 //! Only the time at which a leader proposes an expiry depends on this, so nodes need not agree on
-//! it. A node of release 0.4.0 neither leaves such a gap nor looks for one.
+//! it.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;

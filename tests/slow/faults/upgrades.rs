@@ -148,29 +148,6 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> 
 
 /// Promise: Rolling upgrades.
 #[test]
-fn add_is_rejected_until_an_upgrade_from_the_previous_release_raises_the_version() -> Result<()> {
-    const OPTIONS: [&str; 6] = ["--upgrade-after-secs", "0", CALM[0], CALM[1], CALM[2], CALM[3]];
-    let since = Instant::now();
-    let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-add") };
-    ScenarioConfig { program: previous_release, ..config }.play(|scenario| {
-        for node in 0..3 {
-            let early = kv(&scenario.cluster, node, "--json add count 1")?;
-            ensure!(early.status != 0 && early.text().contains("\"unsupported\""), "{early:?}");
-            switch_and_lead(scenario, node, &program())?;
-        }
-        wait_for_member_list(&scenario.cluster, "Cluster version 0.5\n")?;
-        let add = "add count -3 --client-id job --seq 1";
-        ensure!(kv(&scenario.cluster, 0, add)?.text() == "-3\n");
-        // The first sum must survive in the snapshot.
-        switch_and_lead(scenario, 0, &program())?;
-        ensure!(kv(&scenario.cluster, 0, add)?.text() == "-3\n");
-        check_previous_client(&scenario.cluster)?;
-        check_no_quarantine(&mut scenario.cluster, since)
-    })
-}
-
-/// Promise: Rolling upgrades.
-#[test]
 fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
 {
     let since = Instant::now();
@@ -310,11 +287,11 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
             change_program(scenario, node, program)?;
             transfer_to(&scenario.cluster, node)?;
             let early = RawClient::connect(&scenario.cluster, node)?.raise_lease_limit_to_one()?;
-            let hint = if *program == new { "needs cluster version 0.6" } else { "does not know" };
+            let hint = if *program == new { "needs cluster version 0.7" } else { "does not know" };
             ensure_unsupported(&early, hint)?;
         }
         change_program(scenario, 2, &new)?;
-        wait_for_member_list(&scenario.cluster, "Cluster version 0.6\n")?;
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.7\n")?;
 
         let mut leader = RawClient::connect(&scenario.cluster, scenario.leader()?)?;
         let written = leader.raise_lease_limit_to_one()?;
@@ -326,7 +303,7 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
 
         leave(scenario, 0)?;
         let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
-        let hint = "the cluster version is 0.6, but this build supports at most 0.5";
+        let hint = "the cluster version is 0.7, but this build supports at most 0.6";
         ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
         scenario.cluster.start_as(0, command_of(&scenario.cluster, 0, &new))?;
         scenario.load.wait_for(50)?;
@@ -351,7 +328,7 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
             let again = if leader == last { &old } else { &new };
             scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
             change_program(scenario, last, &new)?;
-            wait_for_member_list(&scenario.cluster, "Cluster version 0.5; upgrading to 0.6 in")?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.6; upgrading to 0.7 in")?;
             scenario.load.wait_for(50)
         })?;
     }

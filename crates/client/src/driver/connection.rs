@@ -242,11 +242,6 @@ mod tests {
         };
         assert_eq!(receive(payload.len()), None);
         assert_eq!(
-            receive(payload.len() - size_of::<u32>()),
-            None,
-            "0.4.0 has no election timeout"
-        );
-        assert_eq!(
             receive(payload.len() - 2 * size_of::<u32>()).unwrap(),
             "not a kvstore node of a compatible version: it serves protocol version 0, but this \
              client needs version 1; use the client of the node's release"

@@ -16,19 +16,18 @@ pub struct LinkProbe {
     pub padding: Bytes,
     /// In an echo, the sender's results for its link to each member, in milliseconds:
     /// [`DROPPED_MS`](Self::DROPPED_MS) if a padded probe has not been echoed, and otherwise 0.
-    /// Release 0.4.0 also sends the values in between, for an echo that was that late.
     pub delays: Vec<(Member, u64)>,
 }
 
 impl LinkProbe {
-    /// The most padding in a probe, in bytes. Only release 0.4.0 sends that much.
-    pub const MAX_PADDING: usize = 256 << 10;
+    /// The padding of a large probe, in bytes. It fills a jumbo frame.
+    pub const PADDING: usize = 10_000;
     /// The delay from which a padded probe counts as dropped, in milliseconds.
     pub const DROPPED_MS: u64 = 2_000;
 }
 
 layout! {
     struct LinkProbe {
-        is_echo, sent_at, padding: UpTo<{ LinkProbe::MAX_PADDING }>, delays: UpTo<MAX_MEMBERS>
+        is_echo, sent_at, padding: UpTo<{ LinkProbe::PADDING }>, delays: UpTo<MAX_MEMBERS>
     }
 }

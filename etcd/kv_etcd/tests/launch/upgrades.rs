@@ -2,16 +2,10 @@
 //! next release, and back. `.ci/fetch` builds those releases.
 
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::Result;
-use kvstore::client::{Client, Options};
-use kvstore_local_cluster::free_ports;
-use kvstore_testkit::setup::{ChildGuard, eventually};
 
-use crate::harness::{
-    GoProgram, KV_ETCD, Member, leader, new_cluster, output_of, running, start_all,
-};
+use crate::harness::{GoProgram, KV_ETCD, Member, leader, new_cluster, start_all};
 
 /// Upgrades a cluster from `old` to `new` and back, one member at a time, while etcd's Go client
 /// writes, reads and renews leases. No call may fail, and no key or lease may be lost.
@@ -58,33 +52,4 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_call() -> Res
 #[test]
 fn members_upgrade_to_the_next_release_and_go_back_one_at_a_time() -> Result<()> {
     check_upgrade_and_downgrade(Path::new(KV_ETCD), &kvstore_testkit::next_release("kv_etcd"))
-}
-
-/// Promise: Rolling upgrades.
-#[test]
-fn gateway_of_the_previous_release_serves_a_key_that_add_has_written() -> Result<()> {
-    let members = running(1)?;
-    let client = Client::connect(Options::new([members[0].client_url()]))?;
-    let added = eventually("cluster version 0.5", || client.add("count", 7).ok())?;
-    let ports = free_ports(1)?;
-    let address = format!("127.0.0.1:{}", ports[0].number());
-    let mut gateway = Command::new(kvstore_testkit::previous_release("kv_gateway"));
-    gateway.args(["--endpoints", &members[0].client_url(), "--listen", &address]);
-    let _gateway = ChildGuard(gateway.spawn()?);
-    let etcdctl = |words: &[&str]| {
-        output_of(Command::new("etcdctl").args(["--endpoints", &address]).args(words))
-    };
-    let read = || etcdctl(&["get", "count", "--print-value-only"]);
-    assert_eq!(eventually("the gateway", || read().ok())?.trim(), "7");
-
-    // The command of a watch ends it at the first event.
-    let from = added.revision.to_string();
-    let mut watch = Command::new("etcdctl");
-    watch.args(["--endpoints", &address, "watch", "count", "--rev", &from]);
-    let event = watch.args(["--", "sh", "-c", "kill $PPID"]).output()?;
-    assert_eq!(String::from_utf8(event.stdout)?, "PUT\ncount\n7\n");
-    etcdctl(&["put", "count", "10"])?;
-    assert_eq!(client.add("count", 1)?.value, 11);
-    assert_eq!(read()?.trim(), "11");
-    Ok(())
 }
