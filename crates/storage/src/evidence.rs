@@ -8,8 +8,7 @@ use std::io;
 
 use super::disk::{self, Disk};
 use super::jobs::JobWork;
-use super::snapshot_file::is_snapshot_name;
-use super::{Storage, StorageOptions, wal};
+use super::{Storage, StorageOptions, is_log_or_snapshot, wal};
 
 /// The end of each copy's name.
 const SUFFIX: &str = ".quarantined";
@@ -39,7 +38,7 @@ pub(super) fn replace_copies(disk: &mut dyn Disk, options: StorageOptions) {
 
 fn remove_copies(disk: &mut dyn Disk) -> io::Result<()> {
     for name in disk.list()? {
-        if name.ends_with(SUFFIX) {
+        if name.strip_suffix(SUFFIX).is_some_and(is_log_or_snapshot) {
             disk.remove(&name)?;
         }
     }
@@ -48,7 +47,7 @@ fn remove_copies(disk: &mut dyn Disk) -> io::Result<()> {
 
 fn copy_files(disk: &mut dyn Disk, options: StorageOptions) -> io::Result<u64> {
     let mut names = disk.list()?;
-    names.retain(|name| is_snapshot_name(name) || wal::segment_number(name).is_some());
+    names.retain(|name| is_log_or_snapshot(name));
     let sizes = names.iter().map(|name| disk::file_bytes(disk, name));
     let sizes: Vec<u64> = sizes.collect::<io::Result<_>>()?;
     let total_bytes = sizes.iter().sum();

@@ -10,6 +10,7 @@ use super::disk::{self, Disk, LOCK};
 use super::recovery::{list, open, unreadable};
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{MAGIC, PAGE_BYTES};
+use super::snapshot_file::has_its_own_name;
 use super::spares::SPARE;
 use super::wal::{SMALL_BYTES, UNFINISHED_SEGMENT, segment_number};
 use super::{OpenError, OpenResult, is_node_file_name};
@@ -50,6 +51,12 @@ pub(super) fn check_lock(disk: &mut dyn Disk) -> OpenResult {
         return Err(OpenError::Foreign { path: disk.path_of(LOCK) });
     }
     Ok(())
+}
+
+/// Returns whether a node has written the file `name`, which is named like a snapshot. A user may
+/// well name a backup after the Unix time, which also has ten digits.
+pub(super) fn is_own_snapshot(disk: &mut dyn Disk, name: &str) -> bool {
+    first_page(disk, name).is_ok_and(|page| has_its_own_name(name, &page))
 }
 
 fn has_size_of_first_segment(disk: &mut dyn Disk, name: &str) -> OpenResult<bool> {

@@ -70,3 +70,31 @@ fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
     ensure!(kv(&cluster, 2, "get while-one-is-damaged")?.text() == "yes\n");
     Ok(())
 }
+
+#[test]
+fn file_that_is_only_named_like_a_snapshot_survives_a_restart() -> Result<()> {
+    let mut cluster = bootstrapped(1)?;
+    ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
+    let snapshot = file_of(&cluster, 0, ".snap")?;
+    let replaced = fs::read(&snapshot)?;
+    ensure!(
+        kv(&cluster, 0, "put key value")?.status == 0 && kv(&cluster, 0, "snapshot")?.status == 0
+    );
+    crate::restores::kill(&mut cluster, 0)?;
+    // A crash can leave the replaced snapshot behind, and only that file is the node's to delete.
+    fs::write(&snapshot, &replaced)?;
+    let files = [
+        ("1704067200.snap", &b"a user's file"[..]),
+        ("1704067201.snap", &replaced),
+        ("0000000000.snap", b""),
+    ];
+    for (name, content) in files {
+        fs::write(cluster.data(0).join(name), content)?;
+    }
+    cluster.start(0)?;
+    ensure!(kv(&cluster, 0, "get key")?.text() == "value\n" && !snapshot.exists());
+    for (name, content) in files {
+        ensure!(fs::read(cluster.data(0).join(name))? == content, "{name}");
+    }
+    Ok(())
+}

@@ -31,6 +31,7 @@ use self::entries::ReplayedEntries;
 use super::disk::{self, Disk, FileHandle};
 use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
+use super::foreign::is_own_snapshot;
 use super::loading::SLICE_BYTES;
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
@@ -119,7 +120,9 @@ pub(super) fn sort_files(
             }
         }
         let is_unnamed = is_snapshot_name(&name) && Some(&name) != named.as_ref();
-        if is_spare || is_unnamed || UNFINISHED.contains(&name.as_str()) {
+        if is_unnamed && !is_own_snapshot(disk, &name) {
+            log::warn!("ignoring {}, which is not a snapshot of this node", disk.path_of(&name));
+        } else if is_spare || is_unnamed || UNFINISHED.contains(&name.as_str()) {
             useless.push(name);
         }
     }

@@ -62,6 +62,13 @@ pub(super) fn snapshot_index(name: &str) -> Option<LogIndex> {
     (snapshot_name(index) == name).then_some(index)
 }
 
+/// Returns whether `page`, the start of the file `name`, is the header of the snapshot that a node
+/// would store under that name.
+pub(super) fn has_its_own_name(name: &str, page: &[u8]) -> bool {
+    let header = (page.len() == PAGE_BYTES).then(|| read_header(MAGIC, VERSION, page));
+    matches!(header, Some(Ok(Header { index, .. })) if snapshot_name(index) == name)
+}
+
 /// Returns whether a file that starts with `bytes` is a snapshot, possibly a damaged or truncated
 /// one. A magic number with one wrong byte still counts, so that the file is reported as damaged
 /// and not as another kind of file.
