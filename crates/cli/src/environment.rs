@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 
 use clap::parser::ValueSource;
-use clap::{Arg, Command};
+use clap::{Arg, ArgMatches, Command};
 use kvstore_protocol::address::split_list;
 use strsim::damerau_levenshtein;
 use thiserror::Error;
@@ -91,8 +91,8 @@ impl Variables {
 
     /// Completes the command line `words` from `environment`. Flags take precedence over variables.
     ///
-    /// Reads no variables if the command line has a subcommand, asks for help, or is invalid by
-    /// itself.
+    /// Reads no variables if the command line asks for help, is invalid by itself, or has a
+    /// subcommand that lacks any of the program's options.
     ///
     /// # Errors
     /// Returns an error for the first variable that is misspelled, empty or malformed.
@@ -102,9 +102,7 @@ impl Variables {
         mut words: Vec<OsString>,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Invocation, VariableError> {
-        let matches =
-            command.clone().mut_args(|option| option.required(false)).try_get_matches_from(&words);
-        let Some(matches) = matches.ok().filter(|matches| matches.subcommand().is_none()) else {
+        let Some((matches, position)) = self.typed_options(command, &words) else {
             return Ok(Invocation { words, variables: BTreeMap::new() });
         };
         let is_typed = |option: &Arg| {
@@ -142,9 +140,22 @@ impl Variables {
             variables.clear();
         }
         // The flags go first, because the command line may end with `--`.
-        let after_program = words.len().min(1);
-        words.splice(after_program..after_program, flags);
+        let position = position.min(words.len());
+        words.splice(position..position, flags);
         Ok(Invocation { words, variables })
+    }
+
+    /// Returns the program's options that `words` give, and the position at which further ones
+    /// belong. Returns `None` if no variable applies.
+    fn typed_options(&self, command: &Command, words: &[OsString]) -> Option<(ArgMatches, usize)> {
+        let relax = |command: Command| command.mut_args(|option| option.required(false));
+        let relaxed = relax(command.clone()).mut_subcommands(relax);
+        let mut matches = relaxed.try_get_matches_from(words).ok()?;
+        let Some((name, inner)) = matches.remove_subcommand() else { return Some((matches, 1)) };
+        let subcommand = command.find_subcommand(name)?;
+        let mut options = command.get_arguments().filter(|option| self.name_of(option).is_some());
+        let has_all = options.all(|option| subcommand.get_arguments().any(|it| it == option));
+        has_all.then_some((inner, 2))
     }
 
     /// Returns the name of an option's variable. Hidden options have none.

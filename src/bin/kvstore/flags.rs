@@ -116,6 +116,12 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
+    /// Drops the flags that concern only how the node serves, and that may need files or each
+    /// other. A restore opens no port.
+    pub(crate) fn without_serving(self) -> Self {
+        Self { users: UserFlags::default(), tls: ListenFlags::default(), insecure: true, ..self }
+    }
+
     /// Returns the node's configuration. `system_memory_bytes` is the default of
     /// `--max-memory-bytes`.
     ///

@@ -73,7 +73,8 @@ enum ServerCommand {
     Demo(DemoFlags),
     /// Verifies a stopped node's data directory or a backup, and shows what it contains.
     Inspect(inspect::InspectFlags),
-    /// Creates the data directory for the first node of a new cluster from a backup.
+    /// Creates the data directory for the first node of a new cluster from a backup. Reads the node's
+    /// variables too.
     Restore(Box<restore::RestoreFlags>),
     /// Creates a TLS certificate for a node or a client, and a CA if there is none.
     Certs(certs::CertsFlags),
@@ -92,8 +93,8 @@ fn main() -> ExitCode {
         Err(error) => return wrong_usage(&error.to_string()),
     };
     let matches = command.clone().try_get_matches_from(&invocation.words);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
+    let (cli, matches) = match matches.and_then(|it| Ok((Cli::from_arg_matches(&it)?, it))) {
+        Ok(parsed) => parsed,
         Err(error) if error.use_stderr() => {
             let line = one_line(&without_false_subcommand(error, &command), &["--peers"]);
             return wrong_usage(&invocation.explain(&line));
@@ -104,7 +105,7 @@ fn main() -> ExitCode {
     match cli.command {
         Some(ServerCommand::Demo(flags)) => run_demo(&flags),
         Some(ServerCommand::Inspect(flags)) => inspect::run(&flags),
-        Some(ServerCommand::Restore(flags)) => restore::run(*flags),
+        Some(ServerCommand::Restore(flags)) => restore::run(*flags, &matches, &invocation),
         Some(ServerCommand::Certs(flags)) => certs::run(&flags),
         Some(ServerCommand::Probe(flags)) => probe::run(&flags),
         Some(ServerCommand::Generate(flags)) => exit_status(flags.run(command), &invocation),

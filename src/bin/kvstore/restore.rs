@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, CommandFactory};
+use clap::{ArgMatches, Args, Command};
 use kvstore::unstable::restore::{Origin, Source, SourceError, describe_loss};
 use kvstore::unstable::server::config::ServerConfig;
-use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, shell_word};
+use kvstore_cli::{Invocation, ProgressReporter, ignore_broken_pipe, print_error, shell_word};
 use kvstore_core::types::Revision;
 use kvstore_process::{memory_limit, stdout};
 use kvstore_storage::{Damage, OpenError, RestoreError};
@@ -18,7 +18,7 @@ use kvstore_storage::{Damage, OpenError, RestoreError};
 use crate::advice::with_advice;
 use crate::flags::Flags;
 use crate::inspect::{STDIN_PATH, read_backup, rejection, warning_lines, watch_reading};
-use crate::{Cli, fail, wrong_usage};
+use crate::{fail, wrong_usage};
 
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
@@ -44,11 +44,11 @@ pub(crate) struct RestoreFlags {
 }
 
 /// Verifies the source, creates the data directory, and prints the commands to run next.
-pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
+pub(crate) fn run(flags: RestoreFlags, matches: &ArgMatches, invocation: &Invocation) -> ExitCode {
     let RestoreFlags { file, up_to_damage, skip_hash_check, revision, node } = flags;
-    let config = match node.into_config(memory_limit::measure_bytes()) {
+    let config = match node.without_serving().into_config(memory_limit::measure_bytes()) {
         Ok(config) => config,
-        Err(error) => return wrong_usage(&error.to_string()),
+        Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
     let found = if file != Path::new(STDIN_PATH) && file.is_dir() {
         let _progress = watch_reading();
@@ -56,8 +56,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     } else {
         read_backup(&file, skip_hash_check).map(Source::from)
     };
-    let typed = Cli::command().get_matches();
-    let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
+    let typed = matches.subcommand_matches("restore").expect("the subcommand is `restore`");
     let made = found.and_then(|source| {
         let contents = contents(&source);
         let _progress =
@@ -127,7 +126,7 @@ fn summary(revision: Revision, contents: &str, config: &ServerConfig, start: &st
         "OK: {directory} is node {node}, the only member of a new cluster, with revision \
          {revision} {contents}\nStop all remaining nodes of the old \
          cluster. Then start this node and add the others, each with an empty data directory.\n\
-         If you start nodes by hand, the commands are:\n    {start}\n    kv_client --port {port} \
+         If you start nodes by hand, add your usual options, such as those for TLS, to these commands:\n    {start}\n    kv_client --port {port} \
          member add ID --address HOST:PORT"
     )
 }
@@ -157,7 +156,10 @@ fn start_command(typed: &ArgMatches, data_dir: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::Cli;
 
     #[test]
     fn start_command_repeats_all_restore_options() {

@@ -541,3 +541,20 @@ fn watch_and_keep_alive_report_an_outage_and_fail_once_the_cluster_is_replaced()
     }
     Ok(())
 }
+
+#[test]
+fn restore_reads_the_variables_of_the_node_and_needs_no_flag_for_serving() -> Result<()> {
+    let (file, before, directory) = backup_of_a_lost_cluster(100)?;
+    let mut cluster = prepared(1)?;
+    let mut command = Command::new(program());
+    command.arg("restore").arg(&file).current_dir(&directory);
+    command.env("KVSTORE_NODE_ID", "1").env("KVSTORE_NODE_PORT", cluster.port(0).to_string());
+    command.env("KVSTORE_NODE_DATA_DIR", cluster.data(0)).env("KVSTORE_NODE_HOST", "0.0.0.0");
+    command.env("KVSTORE_NODE_ADVERTISE", cluster.endpoint(0));
+    command.env("KVSTORE_NODE_ROOT_PASSWORD_FILE", "not-there-yet");
+    let restored = run(command, b"")?;
+    ensure!(restored.status == 0 && !directory.path().join("data").exists(), "{restored:?}");
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    check_nothing_is_lost(&cluster, 0, &before)
+}
