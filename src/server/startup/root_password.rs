@@ -17,13 +17,32 @@ pub(crate) enum PasswordError {
     Length,
 }
 
-/// Returns the hash of the password in `file`, which may end with a line break.
+/// Returns the hash of the password in `file`, which may end with a line break and with blank lines.
 pub(crate) fn read_root_hash(file: &Path, cost: u32) -> Result<Secret, PasswordError> {
-    root_hash(read_text(file)?.trim_end_matches(['\r', '\n']), cost)
+    root_hash(without_blank_end(&read_text(file)?), cost)
+}
+
+/// Cuts `text` at the first line break after its last visible character.
+fn without_blank_end(text: &str) -> &str {
+    let visible = text.trim_end().len();
+    text[visible..].find(['\r', '\n']).map_or(text, |spaces| &text[..visible + spaces])
 }
 
 #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
 pub(super) fn root_hash(password: &str, cost: u32) -> Result<Secret, PasswordError> {
     let hash = hash_password(password.as_bytes(), cost, rand::random()).ok();
     hash.filter(|_| !password.is_empty()).ok_or(PasswordError::Length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_lines_at_the_end_are_not_part_of_the_password() {
+        for text in ["a b", "a b\n", "a b\r\n\r\n", "a b\n  \n", "a b\r\n\t"] {
+            assert_eq!(without_blank_end(text), "a b", "{text:?}");
+        }
+        assert_eq!(without_blank_end(" a \n \n"), " a ");
+    }
 }
