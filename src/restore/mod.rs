@@ -152,13 +152,13 @@ impl Source {
         let (old, new) = (self.state.revision(), revision.unwrap_or_else(|| revision_at(now)));
         anyhow::ensure!(old < new, SourceError::Revision { old, new });
         let cluster = self.cluster.restored(rand::random());
-        let state = self.state.into_restored(cluster, new);
         reject_directories_in(&config.data_dir).map_err(RestoreError::from)?;
         let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
         let address = if config.takes_free_port { String::new() } else { config.advertise.clone() };
         let configuration =
             Configuration::bootstrap(cluster, VersionRange::SUPPORTED.highest, [(member, address)]);
         let configuration = configuration.context("cannot create a single-member configuration")?;
+        let state = self.state.into_restored(&configuration, new);
         let is_new = !config.data_dir.exists();
         let disk = FileDisk::open(&config.data_dir)?;
         let restored =

@@ -69,6 +69,7 @@ pub fn warning_kind(kind: WarningKind) -> &'static str {
         WarningKind::UnusedFiles => "unused_files",
         WarningKind::NoLeader => "no_leader",
         WarningKind::Full => "full",
+        WarningKind::Sessions => "sessions",
         WarningKind::LowDisk => "low_disk",
         WarningKind::Unreachable => "unreachable",
         WarningKind::Certificate => "certificate",

@@ -1,7 +1,9 @@
 //! Derives all warnings from a node's status. `kv_client status` prints them, and the node records
 //! in its journal when each of them begins and ends.
 
-use kvstore_protocol::client::{NodeStatus, SecurityStatus, Warning, WarningKind};
+use kvstore_protocol::client::{
+    NAMED_SESSIONS_ADVICE, NodeStatus, SecurityStatus, Warning, WarningKind,
+};
 use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
 
 /// Returns the warnings that `status` lists, and those that follow from its other fields.
@@ -13,6 +15,18 @@ pub fn of(status: &NodeStatus) -> Vec<Warning> {
     let mut warn = |kind, message| warnings.push(Warning { kind, member: *id, message });
     if !quota.alarm.is_empty() {
         warn(WarningKind::Full, quota.alarm.clone());
+    }
+    // An identity may use only its share of a table, so warn well before the table is full.
+    for (name, unit) in [("named_sessions", "sessions"), ("named_kept_bytes", "bytes")] {
+        let usage = status.resources.iter().find(|usage| usage.name == name);
+        if let Some(usage) = usage.filter(|usage| usage.used >= usage.limit - usage.limit / 4) {
+            let message = format!(
+                "the named sessions use over three quarters of their limit of {} {unit}: \
+                 {NAMED_SESSIONS_ADVICE}",
+                usage.limit
+            );
+            warn(WarningKind::Sessions, message);
+        }
     }
     if disk.free_bytes < disk.reserve_bytes {
         let reserve = disk.reserve_bytes.div_ceil(1 << 20);

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use kvstore_cli::{print_error, status_json, warnings, write_table};
 use kvstore_client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
-use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning, WarningKind};
+use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning};
 use serde_json::{Value, json};
 
 use crate::output::no_fields;
@@ -76,7 +76,7 @@ impl<'a> ClusterStatus<'a> {
         let newest =
             self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader));
         let is_current = |warning: &Warning| {
-            warning.kind != WarningKind::Full || newest.is_some_and(|it| it.id == warning.member)
+            !warning.kind.is_of_cluster() || newest.is_some_and(|it| it.id == warning.member)
         };
         for line in warning_lines(self.statuses().flat_map(warnings::of).filter(is_current)) {
             writeln!(out, "{line}")?;

@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{
-    ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term,
-};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term};
 use kvstore_protocol::client::users::{Author, UserCommand};
 use kvstore_protocol::client::{
-    Command, Operation, Outcome, RequestError, RequestResult, StoreError, Write,
+    Command, Operation, Outcome, RequestError, RequestResult, StoreError, StoreResult, Write,
 };
-use kvstore_wire::entry::{Entry, Payload};
+use kvstore_wire::entry::{Configuration, Entry, Payload};
 
 use super::keyspace::Budget;
 use super::lease::Payer;
+use super::number::{self, NumberError};
 use super::sessions::{Receipt, Sender, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
 use super::{Applied, OperationCounts, StateMachine, check_write};
@@ -47,16 +46,6 @@ enum Report {
     Known(Applied),
     /// A new write, with what is left of its budget for computing its results.
     Written(Operation, Receipt, Budget),
-}
-
-/// Adds `amount` to the number in `value`, which is an optional minus sign and ASCII digits.
-fn sum(value: &[u8], amount: i64) -> Result<i64, Summary> {
-    // Check the syntax first, because `parse` accepts a plus sign.
-    let digits = value.trim_prefix(b"-");
-    let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-    let text =
-        is_number.then(|| str::from_utf8(value).ok()).flatten().ok_or(Summary::NotANumber)?;
-    text.parse::<i64>().ok().and_then(|number| number.checked_add(amount)).ok_or(Summary::Overflow)
 }
 
 impl StateMachine {
@@ -161,9 +150,7 @@ impl StateMachine {
     pub fn replay(&mut self, entry: &Entry) {
         let Entry { index, timestamp, .. } = *entry;
         match &entry.payload {
-            Payload::Configuration(next) => {
-                self.apply_configuration(index, timestamp, next.cluster)
-            }
+            Payload::Configuration(next) => self.apply_configuration(index, timestamp, next),
             Payload::NoOp { .. } => self.begin_term(index, timestamp, entry.term),
             Payload::Command(command) => {
                 let command =
@@ -192,7 +179,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies a configuration entry of the cluster `cluster`.
+    /// Applies a configuration entry.
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
@@ -200,10 +187,10 @@ impl StateMachine {
         &mut self,
         index: LogIndex,
         timestamp: ClusterTime,
-        cluster: ClusterId,
+        configuration: &Configuration,
     ) {
         self.advance(index, timestamp);
-        self.cluster = cluster;
+        self.adopt(configuration);
     }
 
     /// Applies the no-op with which a leader begins `term`. It gives a whole TTL to each lease that
@@ -342,33 +329,27 @@ impl StateMachine {
     fn plan(&self, account: Account, write: &Write) -> (Plan, Summary) {
         let done = |step| (Plan::of(step), Summary::Done);
         let unchanged = |summary| (Plan::default(), summary);
-        let put = |key: &Bytes, value: &Bytes| {
-            done(Step::Put { key: key.clone(), value: value.clone(), lease: LeaseId::NONE })
+        let put = |key: &Bytes, value: &Bytes, lease| {
+            done(Step::Put { key: key.clone(), value: value.clone(), lease })
         };
         let store = &self.keyspace.store;
         match &write.operation {
-            Operation::Put { key, value } => put(key, value),
+            Operation::Put { key, value } => put(key, value, LeaseId::NONE),
             Operation::Delete { key } if store.pair(key).is_some() => {
                 done(Step::Delete(key.clone()))
             }
             Operation::CompareAndSet { key, expected, new } => {
-                match store.pair(key).map(|pair| pair.value) {
-                    current if current == expected.as_deref() => put(key, new),
+                let pair = store.pair(key);
+                let kept = pair.filter(|_| self.rules_version >= 6);
+                match pair.map(|pair| pair.value) {
+                    current if current == expected.as_deref() => {
+                        put(key, new, kept.map_or(LeaseId::NONE, |pair| pair.lease))
+                    }
                     current => unchanged(Summary::mismatch(current)),
                 }
             }
-            Operation::Add { key, amount } => {
-                let (value, lease) = store
-                    .pair(key)
-                    .map_or((&b"0"[..], LeaseId::NONE), |pair| (pair.value, pair.lease));
-                match sum(value, *amount) {
-                    Ok(sum) => {
-                        let step =
-                            Step::Put { key: key.clone(), value: sum.to_string().into(), lease };
-                        (Plan::of(step), Summary::Sum(sum))
-                    }
-                    Err(failure) => unchanged(failure),
-                }
+            Operation::Add { key, amount, ttl_ms } => {
+                self.plan_addition(account, key, *amount, *ttl_ms).unwrap_or_else(unchanged)
             }
             Operation::Txn(txn) => Plan::txn(&self.keyspace, txn, &self.leases),
             // Closing the writer's session never reports `NotFound`. If that session does not
@@ -383,12 +364,8 @@ impl StateMachine {
             }
             &Operation::GrantLease { id, ttl_ms, caller, caller_address } => {
                 let payer = Payer { account, caller, caller_address };
-                let has_capacity = self.leases.check_capacity(payer, self.max_leases_in_quota());
-                match has_capacity.and_then(|()| self.leases.new_id(id, self.cluster, self.index)) {
-                    Ok(id) => (
-                        Plan::of(Step::GrantLease { id, ttl_ms, payer }),
-                        Summary::LeaseGranted { id, ttl_ms },
-                    ),
+                match self.plan_grant(id, ttl_ms, payer) {
+                    Ok((id, plan)) => (plan, Summary::LeaseGranted { id, ttl_ms }),
                     Err(error) => unchanged(Summary::Failed(error)),
                 }
             }
@@ -407,6 +384,44 @@ impl StateMachine {
             Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
             Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(*max_age_ms)),
         }
+    }
+
+    /// Plans the grant of a lease, and returns its id, which is `id` unless that is
+    /// [`LeaseId::NONE`].
+    fn plan_grant(&self, id: LeaseId, ttl_ms: u64, payer: Payer) -> StoreResult<(LeaseId, Plan)> {
+        self.leases.check_capacity(payer, self.max_leases_in_quota())?;
+        let id = self.leases.new_id(id, self.cluster, self.index)?;
+        Ok((id, Plan::of(Step::GrantLease { id, ttl_ms, payer })))
+    }
+
+    /// Plans an [`Operation::Add`], or returns why it changes nothing.
+    fn plan_addition(
+        &self,
+        account: Account,
+        key: &Bytes,
+        amount: i64,
+        ttl_ms: Option<u64>,
+    ) -> Result<(Plan, Summary), Summary> {
+        let pair = self.keyspace.store.pair(key);
+        let value = pair.map_or(&b"0"[..], |pair| pair.value);
+        if self.rules_version < 6 && value.last().is_some_and(u8::is_ascii_whitespace) {
+            return Err(Summary::NotANumber);
+        }
+        let sum = match number::parse(value) {
+            Ok(number) => number.checked_add(amount).ok_or(Summary::Overflow)?,
+            Err(NumberError::Syntax) => return Err(Summary::NotANumber),
+            Err(NumberError::Overflow) => return Err(Summary::Overflow),
+        };
+        let (lease, mut plan) = match (pair, ttl_ms) {
+            (Some(pair), _) => (pair.lease, Plan::default()),
+            (None, None) => (LeaseId::NONE, Plan::default()),
+            (None, Some(ttl_ms)) => {
+                let payer = Payer { account, ..Payer::default() };
+                self.plan_grant(LeaseId::NONE, ttl_ms, payer).map_err(Summary::Failed)?
+            }
+        };
+        plan.steps.push(Step::Put { key: key.clone(), value: sum.to_string().into(), lease });
+        Ok((plan, Summary::Sum(sum)))
     }
 
     /// Advances to the next entry and calls `begin`. If `begin` returns `Err`, the plan does not

@@ -52,7 +52,7 @@ pub fn check_write(write: &Write) -> RequestResult {
         {
             malformed("a named session cannot close itself: close it using a different client id")
         }
-        Operation::GrantLease { ttl_ms, .. }
+        Operation::GrantLease { ttl_ms, .. } | Operation::Add { ttl_ms: Some(ttl_ms), .. }
             if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) =>
         {
             Err(RequestError::Store(StoreError::TtlOutOfRange))

@@ -19,7 +19,7 @@ use kvstore_wire::MAX_VALUE_BYTES;
 use super::inspection::PAGE_WORK_BYTES;
 use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair, Store};
-use super::txn::fixed_work_bytes;
+use super::txn::{compared_bytes, fixed_work_bytes};
 use super::{History, StateMachine};
 
 /// One estimate reads the sizes of at most this many key-value pairs. Beyond that, it takes
@@ -157,12 +157,17 @@ impl<'a> Estimate<'a> {
     }
 
     fn add_txn(&mut self, txn: &Txn) {
-        for compare in txn.compares.iter().filter(|compare| compare.keys.end != RangeEnd::Single) {
-            let compared =
-                if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
-            self.examined_bytes += self
-                .examine(self.store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
-                + self.new_keys * EXAMINED_KEY_BYTES;
+        for compare in &txn.compares {
+            let compared = compared_bytes(compare);
+            if compare.keys.end != RangeEnd::Single {
+                self.examined_bytes += self
+                    .examine(self.store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
+                    + self.new_keys * EXAMINED_KEY_BYTES;
+            } else if let CompareTarget::Number(_) = compare.target {
+                // Any other condition on one key reads no more bytes than the request has.
+                let pair = self.store.pair(&compare.keys.start);
+                self.examined_bytes += pair.map_or(0, |pair| bytes_read(pair, compared));
+            }
         }
         for op in txn.ops() {
             match op {

@@ -52,6 +52,7 @@ mod etcd_snapshot;
 mod inspection;
 mod keyspace;
 mod lease;
+mod number;
 mod operations;
 mod quota;
 mod sessions;
@@ -76,6 +77,7 @@ use kvstore_protocol::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
+use kvstore_wire::entry::Configuration;
 pub use lease::{Extension, LeaseRecord, Leases};
 pub use operations::OperationCounts;
 pub use sessions::{Quota, SessionLimits};
@@ -90,6 +92,8 @@ pub use users::{MAX_TOKENS, Permissions, Users};
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed
 /// (domain).
 const STATE_DOMAIN: u64 = 5;
+/// The first cluster version that changes how an existing kind of entry is applied.
+const FIRST_RULES_VERSION: u32 = 6;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +146,9 @@ pub struct StateMachine {
     /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between
     /// clusters.
     cluster: ClusterId,
+    /// The cluster version whose rules apply to the next entry. It is 0 below
+    /// [`FIRST_RULES_VERSION`], so that the snapshots and the digest are those of older releases.
+    rules_version: u32,
     index: LogIndex,
     cluster_time: ClusterTime,
     keyspace: Keyspace,
@@ -170,6 +177,7 @@ impl StateMachine {
     pub fn new(limits: SessionLimits) -> Self {
         Self {
             cluster: ClusterId(0),
+            rules_version: 0,
             index: LogIndex(0),
             cluster_time: ClusterTime::ZERO,
             keyspace: Keyspace::default(),
@@ -191,19 +199,27 @@ impl StateMachine {
         self.cluster
     }
 
-    /// Returns the state with which the new cluster `cluster` starts when it is restored from this
-    /// one. It has no history and no login tokens, and is at `revision`. Every lease has its whole
+    /// Returns the state with which the cluster of `configuration` starts when it is restored from
+    /// this one. It has no history and no login tokens, and is at `revision`. Every lease has its whole
     /// TTL, because the old cluster may have acknowledged renewals that this state lacks.
     ///
     /// # Panics
     /// If `revision` is below the current one.
     #[must_use]
-    pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
+    pub fn into_restored(mut self, configuration: &Configuration, revision: Revision) -> Self {
         assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
         self.users.tokens = Default::default();
         self.leases.restart(self.cluster_time);
-        Self { cluster, ..self }
+        self.adopt(configuration);
+        self
+    }
+
+    /// Takes the cluster's id and version from `configuration`.
+    fn adopt(&mut self, configuration: &Configuration) {
+        let version = configuration.cluster_version;
+        self.cluster = configuration.cluster;
+        self.rules_version = if version >= FIRST_RULES_VERSION { version } else { 0 };
     }
 
     /// Returns a clone without the history, so that the clone does not keep the history's memory
@@ -219,6 +235,7 @@ impl StateMachine {
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
         let mut empty = Self {
             cluster: self.cluster,
+            rules_version: self.rules_version,
             index: self.index(),
             cluster_time: self.cluster_time,
             storage_limits: self.storage_limits,
@@ -487,7 +504,7 @@ impl StateMachine {
             .number(self.cluster_time.0)
             .number(self.keyspace.store.digest())
             .number(self.changes().digest())
-            .number(self.leases.digest())
+            .number(self.leases.digest().wrapping_add(self.rules_version.into()))
             .number(self.sessions.digest().wrapping_add(self.users.digest()))
             .number(self.storage_limits.quota_bytes)
             .number(self.storage_limits.history_bytes)

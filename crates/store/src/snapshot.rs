@@ -7,7 +7,7 @@
 //!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64
 //!                     | revision u64 | compacted revision u64 | first watchable revision u64
 //!                     | history size limit u64 | history age limit u64 | lease limit u64
-//!                     | cluster id u128 | term u64
+//!                     | cluster id u128 | term u64 | since cluster version 6: that version u32
 //!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
@@ -171,6 +171,9 @@ impl SnapshotWriter {
             out.u64(state.leases.limit);
             put(&state.cluster, out);
             put(&state.leases.term(), out);
+            if state.rules_version != 0 {
+                out.u32(state.rules_version);
+            }
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
         let (terms, leases) = state.leases.into_leaves();
@@ -567,6 +570,7 @@ impl SnapshotReader {
         self.state.leases.limit = item.u64()?;
         self.state.cluster = take(item, "cluster id")?;
         self.state.leases.begin_term(take(item, "term")?, ClusterTime::ZERO);
+        self.state.rules_version = if item.remaining() == 0 { 0 } else { item.u32()? };
         self.is_begun = true;
         Ok(())
     }

@@ -147,7 +147,7 @@ impl Replica {
                 }
             }
             Payload::Configuration(configuration) => {
-                self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
+                self.state.apply_configuration(index, entry.timestamp, &configuration);
                 self.membership.forget_removed(
                     index,
                     &configuration,

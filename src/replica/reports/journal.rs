@@ -126,8 +126,7 @@ impl Recorder {
     /// neither that the store is full, nor that any warning has ended.
     fn on_warnings(&mut self, now: Instant, term: Term, current: Vec<Warning>, is_caught_up: bool) {
         let mut found: BTreeMap<_, Warning> = BTreeMap::new();
-        for warning in current.into_iter().filter(|it| is_caught_up || it.kind != WarningKind::Full)
-        {
+        for warning in current.into_iter().filter(|it| is_caught_up || !it.kind.is_of_cluster()) {
             found
                 .entry((warning.kind, warning.member))
                 .and_modify(|first| first.message += &format!("; {}", warning.message))

@@ -201,7 +201,11 @@ impl Workload {
             0 => {
                 let (key, value) = (self.key(), self.value());
                 Asked::Write(if self.values.is_multiple_of(PUTS_PER_ADDITION) {
-                    Operation::Add { key: COUNTER.into(), amount: value.len() as i64 - 9 }
+                    Operation::Add {
+                        key: COUNTER.into(),
+                        amount: value.len() as i64 - 9,
+                        ttl_ms: None,
+                    }
                 } else {
                     Operation::Put { key, value }
                 })

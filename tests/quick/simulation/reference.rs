@@ -244,9 +244,7 @@ pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, O
     let index = entry.index;
     let Payload::Command(command) = &entry.payload else {
         match &entry.payload {
-            Payload::Configuration(next) => {
-                state.apply_configuration(index, entry.timestamp, next.cluster)
-            }
+            Payload::Configuration(next) => state.apply_configuration(index, entry.timestamp, next),
             _ => state.begin_term(index, entry.timestamp, entry.term),
         }
         return None;

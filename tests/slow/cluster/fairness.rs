@@ -50,7 +50,7 @@ impl Attacker {
         }
     }
 
-    /// Sends a failing compare-and-set under one new id after another until it is rejected as busy.
+    /// Sends a failing compare-and-set under one new id after another until it is rejected.
     /// Returns how many were applied.
     fn flood(&mut self, client: impl Fn(u64) -> ClientId) -> Result<u64> {
         const BATCH: u64 = 256;
@@ -76,7 +76,7 @@ impl Attacker {
             for _ in 0..BATCH {
                 match Response::decode(self.next_frame()?.payload)?.body {
                     ResponseBody::Written { .. } => applied += 1,
-                    ResponseBody::Error(RequestError::Busy { .. }) => {}
+                    ResponseBody::Error(RequestError::Busy { .. } | RequestError::NoSpace(_)) => {}
                     body => bail!("unexpected response: {body:?}"),
                 }
             }

@@ -25,7 +25,7 @@ use kvstore_protocol::client::{
     Write,
 };
 use kvstore_protocol::hello::ClientHello;
-use kvstore_testkit::setup::{CALM, eventually, kv, prepared_with, program, run};
+use kvstore_testkit::setup::{CALM, answered_by, eventually, kv, prepared_with, program, run};
 use kvstore_wire::frame::{self, FrameKind};
 use kvstore_wire::layout::{put, to_bytes};
 use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, Writer};
@@ -142,6 +142,43 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> 
                 check_previous_client(&scenario.cluster)?;
             }
         }
+        check_no_quarantine(&mut scenario.cluster, since)
+    })
+}
+
+/// Promise: Rolling upgrades.
+#[test]
+fn new_rules_wait_until_an_upgrade_from_the_previous_release_raises_the_version() -> Result<()> {
+    const OPTIONS: [&str; 6] = ["--upgrade-after-secs", "0", CALM[0], CALM[1], CALM[2], CALM[3]];
+    let since = Instant::now();
+    let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-rules") };
+    let check = |cluster: &Cluster, is_raised: bool| -> Result<()> {
+        for words in
+            ["add count 1 --ttl 1h", "txn --if number(count)>0 --then get\tcount --else delete\tk"]
+        {
+            let ended = kv(cluster, 0, &format!("--json {words}"))?;
+            let expected = if is_raised { r#""ok":true"# } else { r#""unsupported""# };
+            ensure!(ended.text().contains(expected), "{ended:?}");
+        }
+        ensure!(kv(cluster, 0, "put leased old --ttl 1h")?.status == 0);
+        ensure!(kv(cluster, 0, "cas leased old new")?.status == 0);
+        for node in 0..3 {
+            let pair = answered_by(cluster, node, "--json get leased")?;
+            ensure!(pair["lease"].is_string() == is_raised, "{pair}");
+        }
+        Ok(())
+    };
+    ScenarioConfig { program: previous_release, ..config }.play(|scenario| {
+        for node in 0..3 {
+            check(&scenario.cluster, false)?;
+            switch_and_lead(scenario, node, &program())?;
+        }
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.6\n")?;
+        check(&scenario.cluster, true)?;
+        // A node that starts from a snapshot must know the rules too.
+        switch_and_lead(scenario, 0, &program())?;
+        check(&scenario.cluster, true)?;
+        check_previous_client(&scenario.cluster)?;
         check_no_quarantine(&mut scenario.cluster, since)
     })
 }

@@ -103,6 +103,8 @@ impl Client {
         ) -> Comparison;
         /// Adds `amount` to the decimal number in `key`, and returns the sum.
         fn add(key: impl AsRef<[u8]>, amount: i64) -> i64;
+        /// Does the same as `add`, but if it creates `key`, that key is deleted after `ttl`.
+        fn add_with_ttl(key: impl AsRef<[u8]>, amount: i64, ttl: Duration) -> i64;
         /// Closes the session of `client`, and returns whether it existed.
         fn close_session(client: ClientId) -> bool;
         /// Returns the value of `key`.

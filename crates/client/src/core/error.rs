@@ -230,8 +230,8 @@ pub enum Rejection {
     NoCluster,
     /// The cluster had reached a resource limit, and no retry succeeded before the deadline.
     Busy,
-    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry,
-    /// because that would not help.
+    /// A node's disk is nearly full, or the table of named sessions is full. The message says what
+    /// to free. The client does not retry, because that would not help.
     NoSpace,
     /// A node could not decode the request, or found it invalid.
     Malformed,
@@ -343,6 +343,7 @@ impl Error {
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
                 StoreError::Auth(_) => "forbidden",
+                StoreError::NotANumber => "not_a_number",
             },
             Self::ResultsLost { .. } => "results_lost",
             Self::LockLost => "lock_lost",

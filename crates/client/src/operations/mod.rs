@@ -32,7 +32,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody};
@@ -305,7 +305,7 @@ impl AsyncClient {
 
     /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to
     /// `None`, sets the key only if it does not exist. A mismatch is not an error: it is returned
-    /// as [`Comparison::Mismatch`].
+    /// as [`Comparison::Mismatch`]. From cluster version 0.6 on, the key keeps its lease.
     ///
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
@@ -327,16 +327,35 @@ impl AsyncClient {
     }
 
     /// Adds `amount` to the decimal number in `key`, and returns the sum. A number is an optional
-    /// minus sign and ASCII digits. A missing key counts as 0, and an existing one keeps its lease.
-    /// Like every write, it is applied only once, however often the client has to retry it.
+    /// minus sign and ASCII digits, which a line break may follow. A missing key counts as 0, and an
+    /// existing one keeps its lease. Like every write, it is applied only once, however often the
+    /// client has to retry it.
     ///
     /// # Errors
-    /// [`Rejection::NotANumber`] or [`Rejection::Overflow`], or [`Rejection::Unsupported`] before
-    /// cluster version 0.5. After [`Error::Unknown`] the write may have been applied. After any other
-    /// error it was not.
+    /// [`Rejection::NotANumber`] or [`Rejection::Overflow`]. After [`Error::Unknown`] the write may
+    /// have been applied. After any other error it was not.
     pub async fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<Reply<i64>> {
-        let key = copy(key);
-        let reply = self.write(Operation::Add { key: key.clone(), amount }).await?;
+        self.add_to(copy(key), amount, None).await
+    }
+
+    /// Does the same as [`add`](Self::add), but if it creates `key`, that key is deleted after `ttl`.
+    /// Later additions do not extend the time, so the sum counts the calls in one window of a rate
+    /// limiter. Each such key takes one lease.
+    ///
+    /// # Errors
+    /// Those of [`add`](Self::add) and of [`grant_lease`](Self::grant_lease), and
+    /// [`Rejection::Unsupported`] before cluster version 0.6.
+    pub async fn add_with_ttl(
+        &self,
+        key: impl AsRef<[u8]>,
+        amount: i64,
+        ttl: Duration,
+    ) -> Result<Reply<i64>> {
+        self.add_to(copy(key), amount, Some(millis(ttl))).await
+    }
+
+    async fn add_to(&self, key: Bytes, amount: i64, ttl_ms: Option<u64>) -> Result<Reply<i64>> {
+        let reply = self.write(Operation::Add { key: key.clone(), amount, ttl_ms }).await?;
         let (reason, why) = match reply.value {
             Outcome::Sum(sum) => return Ok(reply.with_value(sum)),
             Outcome::NotANumber => (Rejection::NotANumber, "its value is not a decimal number"),

@@ -336,7 +336,7 @@ pub(super) fn since(events: Vec<Event>, since_ms: u64) -> Vec<Event> {
 /// Returns what identifies a warning in the journals of all members. A full store concerns no
 /// particular member.
 fn subject_of(warning: &Warning) -> (WarningKind, Option<NodeId>) {
-    (warning.kind, (warning.kind != WarningKind::Full).then_some(warning.member))
+    (warning.kind, (!warning.kind.is_of_cluster()).then_some(warning.member))
 }
 
 /// Returns an empty event with the time and the term of `record`.

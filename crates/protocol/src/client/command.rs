@@ -30,6 +30,9 @@ pub const SESSION_LIFETIME: Duration = Duration::from_secs(600);
 /// How long a new ephemeral id can open a session, and how long a session is safe from eviction
 /// after its last write, in cluster time.
 pub const SESSION_GRACE: Duration = Duration::from_secs(30);
+/// The end of each message about a table of named sessions that is full, or nearly so.
+pub const NAMED_SESSIONS_ADVICE: &str = "a named session never expires, so close those that no \
+     client will retry (`kv_client session list`, `kv_client session close ID`)";
 
 /// A write operation, with the client id and sequence number that ensure it is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +64,8 @@ pub enum Operation {
         /// The key to remove.
         key: Bytes,
     },
-    /// Sets a key only if its current value equals `expected`.
+    /// Sets a key only if its current value equals `expected`. From cluster version 6 on, the key
+    /// keeps its lease.
     CompareAndSet {
         /// The key to compare and set.
         key: Bytes,
@@ -76,6 +80,8 @@ pub enum Operation {
         key: Bytes,
         /// What to add, which may be negative.
         amount: i64,
+        /// If the key is missing, the TTL in milliseconds of a new lease to which it is attached.
+        ttl_ms: Option<u64>,
     },
     /// Closes a session, either another client's or the writer's own.
     CloseSession {
@@ -327,7 +333,7 @@ layout! {
         10 => SetLeaseLimit { max_leases },
         11 => SetHistoryAge { max_age_ms },
         13 => ChangeUsers(change),
-        #[since(5)] 14 => Add { key: Key, amount },
+        #[since(5)] 14 => Add { key: Key, amount; #[since(6)] ttl_ms },
     }
 }
 formats! { part Operation }

@@ -30,8 +30,8 @@ mod txn;
 pub mod users;
 
 pub use command::{
-    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME,
-    SESSION_WINDOW, StorageLimits, Write,
+    Command, MAX_MISMATCH_BYTES, NAMED_SESSIONS_ADVICE, Operation, Outcome, SESSION_GRACE,
+    SESSION_LIFETIME, SESSION_WINDOW, StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
 pub use inspection::{

@@ -245,6 +245,7 @@ impl Operation {
     pub fn has(&self, effect: Effect) -> bool {
         use Effect::*;
         let effects: &[Effect] = match self {
+            Self::Add { ttl_ms: Some(_), .. } => &[AddsData, StartsTtl],
             Self::Put { .. } | Self::CompareAndSet { .. } | Self::Add { .. } => &[AddsData],
             Self::Delete { .. } | Self::Compact { .. } => &[OnlyRemoves],
             Self::GrantLease { .. } => &[AddsData, ManagesLease, StartsTtl],

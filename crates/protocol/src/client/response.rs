@@ -248,7 +248,8 @@ pub enum RequestError {
     LeadershipLost,
     /// The leadership transfer failed, and this request will have no later effect.
     TransferFailed(String),
-    /// Too many disks are nearly full for a majority of the nodes to store the write.
+    /// Too many disks are nearly full for a majority of the nodes to store the write, or the table
+    /// of named sessions is full.
     NoSpace(String),
     /// The node is not in a cluster, either because none is bootstrapped yet or because its empty
     /// directory has not been allowed to join. The text says what the node is waiting for.

@@ -135,6 +135,8 @@ pub enum WarningKind {
     Full,
     /// The member's disk has less free space than the member keeps in reserve.
     LowDisk,
+    /// The table of named sessions is nearly full.
+    Sessions,
     /// The member's disk is nearly full, and holds files that the member no longer uses.
     UnusedFiles,
     /// The reporting node has no connection to the member.
@@ -148,6 +150,15 @@ pub enum WarningKind {
     /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks
     /// ignore this warning.
     Slow,
+}
+
+impl WarningKind {
+    /// Returns whether a warning of this kind is about the replicated state, so that every member
+    /// that has caught up reports it.
+    #[must_use]
+    pub fn is_of_cluster(self) -> bool {
+        matches!(self, Self::Full | Self::Sessions)
+    }
 }
 
 /// A summary of a named session.
@@ -183,7 +194,7 @@ layout! {
     enum WarningKind "warning kind" {
         1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small, 5 => UnusedFiles, 6 => NoLeader,
         7 => Full, 8 => LowDisk, 9 => Unreachable, 10 => Certificate, 11 => Unsafe,
-        12 => Conflict,
+        12 => Conflict, 13 => Sessions,
     }
 }
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -96,6 +96,9 @@ pub enum StoreError {
     /// The user may not make the request, or a change of the users is invalid.
     #[error("{0}")]
     Auth(AuthError),
+    /// A condition on a [number](super::Compare::number) has found another kind of value.
+    #[error("a condition compares a value that is not a decimal number of at most 64 bits")]
+    NotANumber,
 }
 
 layout! {
@@ -116,5 +119,6 @@ layout! {
         15 => ResultTooLarge,
         16 => QuotaExceeded { quota_bytes },
         19 => Auth(error),
+        #[since(6)] 20 => NotANumber,
     }
 }

@@ -155,8 +155,8 @@ impl Txn {
     }
 }
 
-/// A condition on every key in a range. An absent key, or a range without keys, has version,
-/// revisions and lease zero, and no condition on its value holds.
+/// A condition on every key in a range. An absent key, or a range without keys, has number,
+/// version, revisions and lease zero, and no condition on its value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The keys for which the condition must hold.
@@ -174,10 +174,19 @@ impl Compare {
         Self { keys, relation, target }
     }
 
-    /// Creates a condition on the value of `key`. It never holds if the key is absent.
+    /// Creates a condition on the value of `key`. It never holds if the key is absent. Values are
+    /// ordered byte by byte, so `100` is less than `20`: see [`number`](Self::number).
     #[must_use]
     pub fn value(key: impl Into<Bytes>, relation: Relation, value: impl Into<Bytes>) -> Self {
         Self::new(KeyRange::key(key), relation, CompareTarget::Value(value.into()))
+    }
+
+    /// Creates a condition on the decimal number in `key`, which is zero if the key is absent. If
+    /// the key has any other value, the transaction fails with [`StoreError::NotANumber`]. A
+    /// transaction that writes needs cluster version 0.6 for this.
+    #[must_use]
+    pub fn number(key: impl Into<Bytes>, relation: Relation, number: i64) -> Self {
+        Self::new(KeyRange::key(key), relation, CompareTarget::Number(number))
     }
 
     /// Creates a condition on the version of `key`, which is zero if the key is absent.
@@ -248,6 +257,8 @@ pub enum CompareTarget {
     Mod(Revision),
     /// The id of the key's lease.
     Lease(LeaseId),
+    /// The value, as a decimal number.
+    Number(i64),
 }
 
 layout! {
@@ -257,6 +268,7 @@ layout! {
         2 => Create(revision),
         3 => Mod(revision),
         4 => Lease(lease),
+        #[since(6)] 5 => Number(number),
     }
 }
 

@@ -117,7 +117,12 @@ fn written_state_is_read_back_at_the_next_revision() {
 #[test]
 fn snapshot_names_its_cluster_unless_etcd_wrote_it() {
     let cluster = kvstore_core::types::ClusterId(7 << 100 | 9);
-    assert_eq!(read(&write(state(1).into_restored(cluster, REVISION))).unwrap().cluster, cluster);
+    assert_eq!(
+        read(&write(state(1).into_restored(&crate::tests::configuration(cluster.0, 6), REVISION)))
+            .unwrap()
+            .cluster,
+        cluster
+    );
     assert_eq!(read(&database(vec![], vec![], vec![])).unwrap().cluster.0, 0);
 }
 

@@ -14,7 +14,7 @@
 //! [allowance]: kvstore_core::types::account::Account::allowance
 
 use kvstore_core::types::ClientId;
-use kvstore_protocol::client::RequestError;
+use kvstore_protocol::client::{NAMED_SESSIONS_ADVICE, RequestError};
 
 use super::{Holder, PendingWrite, Resource, SessionCheck, Sessions};
 
@@ -127,8 +127,8 @@ impl PendingWrite<'_> {
         }
     }
 
-    /// Returns a `Busy` rejection that names the exhausted limit and says what to do.
-    pub(super) fn busy(&self, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
+    /// Returns a rejection that names the exhausted limit and says what to do.
+    pub(super) fn rejection(&self, resource: Resource, limited_by: LimitedBy) -> SessionCheck {
         let limit = self.limit(resource);
         let unit =
             if resource == Resource::Sessions { "sessions" } else { "bytes for recorded results" };
@@ -147,20 +147,19 @@ impl PendingWrite<'_> {
                 ));
             }
         };
-        SessionCheck::Rejected(RequestError::at_limit(
-            "sessions",
-            match self.write.client {
-                ClientId::Ephemeral { .. } => {
-                    let seconds = self.limits.grace.as_secs();
-                    format!(
-                        "{cause}; a session can be evicted {seconds} s after its last write, so try \
+        SessionCheck::Rejected(match self.write.client {
+            ClientId::Ephemeral { .. } => {
+                let seconds = self.limits.grace.as_secs();
+                let message = format!(
+                    "{cause}; a session can be evicted {seconds} s after its last write, so try \
                      again later"
-                    )
-                }
-                ClientId::Named(_) => {
-                    format!("{cause} (named sessions); close some sessions")
-                }
-            },
-        ))
+                );
+                RequestError::at_limit("sessions", message)
+            }
+            // Named sessions never expire, so a client must not wait for free space.
+            ClientId::Named(_) => {
+                RequestError::NoSpace(format!("{cause}: {NAMED_SESSIONS_ADVICE}"))
+            }
+        })
     }
 }

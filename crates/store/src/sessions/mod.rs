@@ -36,8 +36,8 @@
 //! open                has a result, same operation      the cached result
 //!                     has a result, other operation     SequenceReused
 //!                     below the session's floor         OutcomeForgotten
-//!                     new, in any order                 applied, or Busy at the quota
-//! unknown, named      any                               opened and applied, or Busy
+//!                     new, in any order                 applied, or rejected at the quota
+//! unknown, named      any                               opened and applied, or NoSpace
 //! unknown, ephemeral
 //!   recent id         any                               opened and applied, or Busy
 //!   old or closed id  any                               SessionExpired
@@ -129,7 +129,7 @@ impl PendingWrite<'_> {
             headroom.amount + kept - session.kept_bytes() + session.freed_by_next(limits.window);
         match session.status_of(write) {
             WriteStatus::New if kept_bytes(&receipt.summary) > available => {
-                self.busy(Resource::KeptBytes, headroom.limited_by)
+                self.rejection(Resource::KeptBytes, headroom.limited_by)
             }
             WriteStatus::New => {
                 session.record(write, receipt.clone(), timestamp, limits.window);
@@ -269,7 +269,7 @@ impl Sessions {
         }
         let slots = self.evict_for(pending, Resource::Sessions, 1);
         if slots.amount == 0 {
-            return pending.busy(Resource::Sessions, slots.limited_by);
+            return pending.rejection(Resource::Sessions, slots.limited_by);
         }
         let mut session = SessionState::open(holder, write, timestamp);
         let headroom = self.headroom(pending, Resource::KeptBytes);

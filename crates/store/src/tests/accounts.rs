@@ -17,10 +17,10 @@ fn put_as(applier: &mut Applier, account: Account, client: &ClientId, sequence: 
     applier.apply(sent_by(account, put(client, sequence)))
 }
 
-/// Opens sessions until one is rejected as busy, and returns how many were opened.
+/// Opens sessions until one is rejected, and returns how many were opened.
 fn flood(applier: &mut Applier, account: Account, client: impl Fn(u64) -> ClientId) -> u64 {
     (0..1000)
-        .find(|number| is_busy(&put_as(applier, account, &client(*number), 1)))
+        .find(|number| is_at_limit(&put_as(applier, account, &client(*number), 1)))
         .expect("a limit is reached within 1000 sessions")
 }
 
@@ -53,7 +53,7 @@ fn closed_ids_count_towards_the_share() {
     for nonce in 0..64 {
         let client = ephemeral(0, nonce);
         let close = write(&client, 1, Operation::CloseSession { client: client.clone() });
-        assert_eq!(is_busy(&applier.apply(sent_by(MALLORY, close))), nonce >= 60);
+        assert_eq!(is_at_limit(&applier.apply(sent_by(MALLORY, close))), nonce >= 60);
     }
     assert!(is_new(&put_as(&mut applier, ALICE, &ephemeral(0, 100), 1)));
 }
@@ -93,7 +93,7 @@ fn shared_name_is_charged_to_its_last_writer() {
     {
         put_as(&mut applier, MALLORY, &name(number), sequence);
     }
-    assert!(is_busy(&put_as(&mut applier, MALLORY, &name(100), 1)));
+    assert!(is_at_limit(&put_as(&mut applier, MALLORY, &name(100), 1)));
     assert!(is_new(&put_as(&mut applier, ALICE, &name(100), 1)));
 }
 

@@ -24,7 +24,8 @@ fn standard() -> Applier {
 
 /// Returns a restored cluster, whose leader continues from the time in the backup.
 fn restored(old: &Applier) -> Applier {
-    let machine = through_etcd_snapshot(&old.machine).into_restored(ClusterId(2), Revision(10_000));
+    let machine = through_etcd_snapshot(&old.machine)
+        .into_restored(&super::configuration(2, 6), Revision(10_000));
     Applier { now_ms: machine.cluster_time().0, machine }
 }
 

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
 use kvstore_protocol::client::{
     Command, Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS,
     OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget,
@@ -389,8 +389,10 @@ fn reallocation_moves_every_value_that_only_the_store_has() {
                 .all(|(before, after)| (*before != after) == moves)
         );
         assert_eq!(driver.state.digest(), digest);
-        driver.state =
-            driver.state.into_restored(ClusterId(1), Revision(revision.0 + 1 + u64::from(moves)));
+        driver.state = driver.state.into_restored(
+            &super::configuration(1, 6),
+            Revision(revision.0 + 1 + u64::from(moves)),
+        );
     }
 }
 

@@ -243,7 +243,8 @@ fn restored_lease_keeps_its_keys_and_gets_its_whole_ttl() {
     applier.apply(Command::RenewLeases(vec![LeaseId(2)]));
     applier.elect();
     applier.at(400).apply(Command::RenewLeases(vec![LeaseId(3)]));
-    applier.machine = applier.machine.clone().into_restored(ClusterId(2), Revision(100));
+    applier.machine =
+        applier.machine.clone().into_restored(&super::configuration(2, 6), Revision(100));
     let applier = applier.restored();
     assert_eq!([1, 2, 3].map(|id| applier.deadline(LeaseId(id))), [Some(900); 3]);
     assert_eq!(applier.attached(LeaseId(1)), ["key"]);
@@ -298,7 +299,11 @@ proptest::proptest! {
 fn generated_lease_ids_depend_on_the_cluster_also_after_a_snapshot() {
     let first_id = |cluster, is_restarted| {
         let mut applier = Applier::new();
-        applier.machine.apply_configuration(LogIndex(1), ClusterTime::ZERO, ClusterId(cluster));
+        applier.machine.apply_configuration(
+            LogIndex(1),
+            ClusterTime::ZERO,
+            &super::configuration(cluster, 6),
+        );
         if is_restarted {
             applier = applier.restored();
         }

@@ -254,7 +254,7 @@ fn new_session_at_the_limit_is_busy_until_another_can_be_evicted() {
         applier.at(nonce).put(&ephemeral(0, nonce), 1);
     }
     let late = ephemeral(4, 4);
-    assert!(is_busy(&applier.put(&late, 1)));
+    assert!(is_at_limit(&applier.put(&late, 1)));
     assert_eq!(
         applier.machine.get(put(&late, 1).operation.key().unwrap()),
         None,
@@ -262,7 +262,7 @@ fn new_session_at_the_limit_is_busy_until_another_can_be_evicted() {
     );
     assert_eq!(applier.put(&ephemeral(0, 1), 2), done(4), "open sessions can still write");
     assert_eq!(applier.put(&named("one"), 1), done(5), "named sessions have a separate quota");
-    assert!(is_busy(&applier.at(2 + GRACE_MS).put(&late, 1)));
+    assert!(is_at_limit(&applier.at(2 + GRACE_MS).put(&late, 1)));
     assert_eq!(applier.at(3 + GRACE_MS).put(&late, 1), done(6));
     assert_eq!(
         applier.put(&ephemeral(0, 2), 1),
@@ -303,16 +303,14 @@ fn closed_id_is_evicted_first_but_only_after_its_grace_period() {
 }
 
 #[test]
-fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
+fn new_named_session_at_the_limit_fails_without_a_retry_until_one_is_closed() {
     let mut applier = Applier::new();
     applier.put(&named("one"), 1);
     applier.put(&named("two"), 1);
-    let Applied::Rejected(RequestError::Busy { message, limit }) = applier.put(&named("three"), 1)
-    else {
+    let Applied::Rejected(RequestError::NoSpace(message)) = applier.put(&named("three"), 1) else {
         panic!()
     };
-    assert!(message.contains("close some sessions"), "{message}");
-    assert_eq!(limit.as_deref(), Some("sessions"));
+    assert!(message.contains("session close"), "{message}");
     assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
     assert_eq!(applier.put(&named("three"), 1), done(3));
 }
@@ -325,7 +323,7 @@ fn write_at_the_result_limit_is_busy_until_results_are_acknowledged() {
     }
     assert_eq!(applier.machine.sessions.kept_bytes(), SMALL.ephemeral.kept_bytes);
     let error = put(&ephemeral(0, 3), 3);
-    assert!(is_busy(&applier.write(error.clone())));
+    assert!(is_at_limit(&applier.write(error.clone())));
     assert_eq!(
         applier.machine.get(error.operation.key().unwrap()),
         None,

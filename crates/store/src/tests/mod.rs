@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClientName, Sequence};
+use kvstore_core::types::{ClientId, ClientName, Incarnation, NodeId, Sequence};
 use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{Command, Operation};
+use kvstore_wire::entry::Member;
 use kvstore_wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use proptest::prelude::*;
 
@@ -22,6 +23,7 @@ mod inspection;
 mod leases;
 mod life;
 mod model;
+mod numbers;
 mod quota;
 mod scenarios;
 mod users;
@@ -37,6 +39,12 @@ const SMALL: SessionLimits = SessionLimits {
     ephemeral: Quota { sessions: 3, kept_bytes: 10 * 64 },
     named: Quota { sessions: 2, kept_bytes: 2000 },
 };
+
+/// Returns a configuration of the cluster with this `id` and `version`.
+pub(crate) fn configuration(id: u128, version: u32) -> Configuration {
+    let member = Member { id: NodeId(1), incarnation: Incarnation(1) };
+    Configuration::bootstrap(ClusterId(id), version, [(member, "node:1".to_owned())]).unwrap()
+}
 
 /// A test driver that applies each command at the next log index and the cluster time `now_ms`.
 struct Applier {
@@ -142,8 +150,8 @@ fn cached(changes: u64) -> Applied {
     Applied::Written { revision: Revision(1 + changes), outcome: Outcome::Done, cached: true }
 }
 
-fn is_busy(applied: &Applied) -> bool {
-    matches!(applied, Applied::Rejected(RequestError::Busy { .. }))
+fn is_at_limit(applied: &Applied) -> bool {
+    matches!(applied, Applied::Rejected(RequestError::Busy { .. } | RequestError::NoSpace(_)))
 }
 
 fn is_malformed(applied: &Applied) -> bool {

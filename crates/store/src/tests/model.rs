@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterId, LeaseId, Revision};
+use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
     Operation, Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody,
@@ -153,7 +153,7 @@ impl Model {
             Operation::Delete { key } => {
                 self.short(Txn::default().then(DeleteRange::new(KeyRange::key(key))))
             }
-            Operation::Add { key, amount } => self.add(key, amount),
+            Operation::Add { key, amount, .. } => self.add(key, amount),
             Operation::Txn(txn) => self.txn(&txn).map_or_else(Outcome::Failed, Outcome::Txn),
             Operation::Compact { revision }
                 if revision <= self.compacted && self.compacted.0 > 0 =>
@@ -222,6 +222,7 @@ fn holds(compare: &Compare, pairs: &Pairs) -> bool {
             CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
             CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
             CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+            CompareTarget::Number(_) => unreachable!("no action compares numbers"),
         };
         matches!(
             (compare.relation, order),
@@ -390,7 +391,7 @@ fn action() -> impl Strategy<Value = Action> {
             .prop_map(|(key, value)| Action::Write(Operation::Put { key, value })),
         5 => key().prop_map(|key| Action::Write(Operation::Delete { key })),
         12 => (key(), select(&[0, 1, -7, i64::MAX, i64::MIN][..]))
-            .prop_map(|(key, amount)| Action::Write(Operation::Add { key, amount })),
+            .prop_map(|(key, amount)| Action::Write(Operation::Add { key, amount, ttl_ms: None })),
         40 => txn(2).prop_map(|txn| Action::Write(Operation::Txn(txn))),
         3 => age().prop_map(|revision| Action::Write(Operation::Compact { revision })),
         1 => (0..40_u64)
@@ -516,8 +517,11 @@ impl Comparison {
             Action::Snapshot => self.driver.restart(),
             Action::Restore => {
                 self.model.revision.0 += 1 << 32;
-                self.driver.state =
-                    self.driver.state.clone().into_restored(ClusterId(2), self.model.revision);
+                self.driver.state = self
+                    .driver
+                    .state
+                    .clone()
+                    .into_restored(&super::configuration(2, 6), self.model.revision);
                 self.model.compacted = self.model.revision;
             }
         }

@@ -131,14 +131,18 @@ fn history_gets_what_the_live_data_leaves_of_the_quota() {
 #[test]
 fn writers_that_fill_the_session_table_do_not_block_a_delete() {
     let mut driver = Driver::with_quota();
-    let mut is_busy = |client: usize, operation| {
+    let mut is_at_limit = |client: usize, operation| {
         let write = super::write(&super::ephemeral(0, client as u64), 1, operation);
         let index = driver.state.index().next();
-        super::is_busy(&driver.state.apply_fully(index, ClusterTime(1), Command::anonymous(write)))
+        super::is_at_limit(&driver.state.apply_fully(
+            index,
+            ClusterTime(1),
+            Command::anonymous(write),
+        ))
     };
     let limit = crate::SessionLimits::STANDARD.within(QUOTA).ephemeral.sessions;
-    assert_eq!((0..=limit).position(|client| is_busy(client, put("key", 1))), Some(limit));
+    assert_eq!((0..=limit).position(|client| is_at_limit(client, put("key", 1))), Some(limit));
     let delete = Txn::default().then(DeleteRange::new(KeyRange::prefix("")));
-    assert!(is_busy(limit, replace_prefix("old/", "key", 1)));
-    assert!(!is_busy(limit, Operation::Txn(delete)));
+    assert!(is_at_limit(limit, replace_prefix("old/", "key", 1)));
+    assert!(!is_at_limit(limit, Operation::Txn(delete)));
 }

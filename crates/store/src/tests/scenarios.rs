@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use kvstore_core::types::{ClusterId, LeaseId, Revision};
+use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, DeleteRange, EventKind, KeyRange, MAX_TXN_ITEMS, Op, OpResult, Operation, Outcome,
     Put, Range, Relation, RequestError, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
@@ -78,7 +78,7 @@ fn restore_jumps_past_every_revision_of_the_old_cluster() {
     let backup = driver.state.clone();
     let lost = driver.put("k", "lost");
     let oldest = Revision(100);
-    driver.state = backup.into_restored(ClusterId(2), oldest);
+    driver.state = backup.into_restored(&super::configuration(2, 6), oldest);
     driver.restart();
     assert_eq!((driver.state.revision(), driver.events(Revision(0))), (oldest, Vec::new()));
     assert_eq!(

@@ -223,7 +223,7 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
                 request(Operation::CompareAndSet { key: key.into(), expected: None, new: value }),
                 reads && writes,
             ),
-            (request(Operation::Add { key: key.into(), amount: 1 }), reads && writes),
+            (request(Operation::Add { key: key.into(), amount: 1, ttl_ms: None }), reads && writes),
             (
                 RequestBody::Write(write(&named(key), 1, Operation::Delete { key: "w/k".into() })),
                 writes,
@@ -383,7 +383,7 @@ fn cached_result_with_a_value_is_denied_to_another_user() {
     let compare =
         Operation::CompareAndSet { key: "rw/k".into(), expected: None, new: Bytes::new() };
     let txn = Operation::Txn(Txn::default().then(Put::new("rw/k", "").with_previous(true)));
-    let add = Operation::Add { key: "rw/k".into(), amount: 1 };
+    let add = Operation::Add { key: "rw/k".into(), amount: 1, ttl_ms: None };
     for client in [ephemeral(0, 1), named("rw/job")] {
         for operation in [&compare, &txn, &add] {
             let mut driver = Driver::with_users();
@@ -518,7 +518,7 @@ fn snapshots_keep_the_users_and_only_a_restore_ends_the_tokens() {
     driver.log_in("alice", 0).and(driver.log_in("bob", TokenId::MAX)).unwrap();
     driver.restart();
     assert!(driver.has_token(0) && driver.has_token(TokenId::MAX));
-    let restored = driver.state.clone().into_restored(ClusterId(9), Revision(9));
+    let restored = driver.state.clone().into_restored(&super::configuration(9, 6), Revision(9));
     for state in [through_etcd_snapshot(&driver.state), restored] {
         assert_eq!(state.users.digest(), without_tokens);
         driver.state = state;

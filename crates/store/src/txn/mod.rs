@@ -14,7 +14,7 @@ mod results;
 
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{Op, Txn};
-pub(super) use plan::{Plan, Step};
+pub(super) use plan::{Plan, Step, compared_bytes};
 pub(super) use results::{outcome, results};
 
 use super::store::PAIR_WORK_BYTES;

@@ -7,14 +7,15 @@ use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
 };
+use kvstore_wire::MAX_VALUE_BYTES;
 use smallvec::SmallVec;
 
-use crate::Leases;
 use crate::keyspace::{Budget, Keyspace};
 use crate::lease::Payer;
 use crate::sessions::Summary;
 use crate::store::{Pair, Span, Spans, put_varint};
 use crate::users::Table;
+use crate::{Leases, number};
 
 /// One change to the state. Performing it cannot fail.
 #[derive(Clone)]
@@ -176,8 +177,6 @@ impl Planner<'_> {
     fn holds(&mut self, compare: &Compare) -> StoreResult<bool> {
         let store = &self.keyspace.store;
         let keys = &compare.keys;
-        let compared_bytes =
-            if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
         let is_single = keys.end == RangeEnd::Single;
         // Counting the keys first saves comparing each with the ends of the range.
         let count = if is_single { 1 } else { store.ranks(keys).len() };
@@ -187,15 +186,15 @@ impl Planner<'_> {
             .take(count)
             .filter(|pair| !is_single || pair.key == keys.start)
         {
-            self.plan.budget.examine_stored(pair, compared_bytes)?;
-            if !holds_for(compare, pair) {
+            self.plan.budget.examine_stored(pair, compared_bytes(compare))?;
+            if !holds_for(compare, pair)? {
                 return Ok(false);
             }
             is_empty = false;
         }
         Ok(!is_empty
             || !matches!(compare.target, CompareTarget::Value(_))
-                && holds_for(compare, Pair::default()))
+                && holds_for(compare, Pair { value: b"0", ..Pair::default() })?)
     }
 
     fn put(&mut self, put: &Put) -> StoreResult {
@@ -229,18 +228,30 @@ impl Planner<'_> {
     }
 }
 
-fn holds_for(compare: &Compare, pair: Pair<'_>) -> bool {
+/// Returns the most bytes of a stored value that `compare` reads.
+pub(crate) fn compared_bytes(compare: &Compare) -> usize {
+    match &compare.target {
+        CompareTarget::Value(value) => value.len(),
+        CompareTarget::Number(_) => MAX_VALUE_BYTES,
+        _ => 0,
+    }
+}
+
+fn holds_for(compare: &Compare, pair: Pair<'_>) -> StoreResult<bool> {
     let order = match &compare.target {
         CompareTarget::Value(value) => pair.value.cmp(value),
         CompareTarget::Version(version) => pair.version.cmp(version),
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+        CompareTarget::Number(operand) => {
+            number::parse(pair.value).map_err(|_| StoreError::NotANumber)?.cmp(operand)
+        }
     };
-    match compare.relation {
+    Ok(match compare.relation {
         Relation::Equal => order.is_eq(),
         Relation::NotEqual => order.is_ne(),
         Relation::Less => order.is_lt(),
         Relation::Greater => order.is_gt(),
-    }
+    })
 }

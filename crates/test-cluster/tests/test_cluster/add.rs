@@ -43,13 +43,14 @@ fn addition_accepts_only_a_decimal_number_and_otherwise_changes_nothing() -> Tes
     let cluster = TestCluster::start(1);
     let client = cluster.client();
     let (max, min) = (i64::MAX.to_string(), i64::MIN.to_string());
-    let numbers = [("7", -9, -2), ("-0", 0, 0), ("007", 1, 8), (&min, i64::MAX, -1)];
+    let numbers =
+        [("7", -9, -2), ("-0", 0, 0), ("007", 1, 8), ("41\n", 1, 42), (&min, i64::MAX, -1)];
     for (value, amount, sum) in numbers {
         client.put("key", value)?;
         assert_eq!(client.add("key", amount)?.value, sum);
         assert_eq!(client.get_text("key")?.value, Some(sum.to_string()));
     }
-    let others = ["", "-", "+1", " 1", "1\n", "1.0", "0x1", "--1", "٣"];
+    let others = ["", "-", "+1", " 1", "1\n2", "1.0", "0x1", "--1", "٣"];
     let overflows = [(&*max, 1), (&min, -1), ("9223372036854775808", -1)];
     let cases = others.map(|value| (value, 1, "not_a_number")).into_iter();
     for (value, amount, code) in cases.chain(overflows.map(|(value, n)| (value, n, "overflow"))) {

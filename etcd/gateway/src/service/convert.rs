@@ -149,6 +149,8 @@ fn store_status(error: StoreError) -> Status {
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }
         | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, Error::Store(error)),
+        // etcd's API has no condition on a number.
+        StoreError::NotANumber => with_text(Code::INTERNAL, Error::Store(error)),
     }
 }
 

@@ -186,7 +186,7 @@ impl Start<'_> {
         log::info!("the new cluster starts at revision {revision}");
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
-        let data = (term, state.into_restored(configuration.cluster, revision));
+        let data = (term, state.into_restored(&configuration, revision));
         let mut store = with_progress(&step, || {
             self.directory.restored_store(self.store.take(), member, configuration, &history, data)
         })?;

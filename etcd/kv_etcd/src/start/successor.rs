@@ -88,7 +88,7 @@ impl Start<'_> {
         configuration.secret = old.configuration.secret.or(Some(ClusterSecret(rand::random())));
         let member = configuration.member(report.id()).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
-        let data = (term, state.into_restored(cluster, revision));
+        let data = (term, state.into_restored(&configuration, revision));
         self.store =
             Some(self.directory.restored_store(None, member, configuration, history, data)?);
         Ok(revision)

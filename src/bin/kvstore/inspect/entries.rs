@@ -89,7 +89,10 @@ fn operation(write: &Write) -> (&'static str, String) {
             let expected = expected.as_deref().map_or("absent".to_owned(), shown);
             ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
         }
-        Operation::Add { key, amount } => ("add", format!("{} += {amount}", shown(key))),
+        Operation::Add { key, amount, ttl_ms } => {
+            let ttl = ttl_ms.map_or_default(|ms| format!(", with a TTL of {ms} ms if it is new"));
+            ("add", format!("{} += {amount}{ttl}", shown(key)))
+        }
         Operation::CloseSession { client } => ("close session", client.to_string()),
         Operation::Txn(txn) => ("txn", transaction(txn)),
         Operation::GrantLease { id: LeaseId::NONE, ttl_ms, .. } => {
@@ -134,6 +137,7 @@ fn compare(compare: &Compare) -> String {
         CompareTarget::Create(revision) => ("create", revision.to_string()),
         CompareTarget::Mod(revision) => ("mod", revision.to_string()),
         CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+        CompareTarget::Number(number) => ("number", number.to_string()),
     };
     let relation = match compare.relation {
         Relation::Equal => "=",

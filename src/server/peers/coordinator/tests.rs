@@ -880,7 +880,8 @@ fn empty_node_rejects_an_outdated_member() {
 
 #[test]
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
-    let newer = PeerHello { versions: VersionRange { lowest: 6, highest: 7 }, ..hello(2, 1) };
+    let next = VersionRange::SUPPORTED.highest + 1;
+    let newer = PeerHello { versions: VersionRange { lowest: next, highest: next }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
     assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(

@@ -748,7 +748,8 @@ fn entry_with_the_bootstrap_configuration() {
 
 #[test]
 fn command_of_a_named_addition() {
-    let (write, head) = named_write(Operation::Add { key: Bytes::from_static(b"k"), amount: -2 });
+    let (write, head) =
+        named_write(Operation::Add { key: Bytes::from_static(b"k"), amount: -2, ttl_ms: None });
     let command = Command::anonymous(write);
     assert!(command.encode_for(4).is_err() && command.encode_for(5).is_ok());
     assert_bytes(

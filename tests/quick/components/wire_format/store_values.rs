@@ -70,6 +70,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         revision().prop_map(CompareTarget::Create),
         revision().prop_map(CompareTarget::Mod),
         lease().prop_map(CompareTarget::Lease),
+        any::<i64>().prop_map(CompareTarget::Number),
     ];
     (keys(), relation, target)
         .prop_map(|(keys, relation, target)| Compare::new(keys, relation, target))
@@ -146,6 +147,7 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TooDeep,
             StoreError::TtlOutOfRange,
             StoreError::TooExpensive,
+            StoreError::NotANumber,
             StoreError::TooManyLeases { limit: revision.0 },
             StoreError::TooManyWatches { limit: revision.0 },
             StoreError::ResultTooLarge,

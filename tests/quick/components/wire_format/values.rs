@@ -133,7 +133,8 @@ fn operation() -> impl Strategy<Value = Operation> {
         key().prop_map(|key| Operation::Delete { key }),
         (key(), option::of(value()), value())
             .prop_map(|(key, expected, new)| Operation::CompareAndSet { key, expected, new }),
-        (key(), any::<i64>()).prop_map(|(key, amount)| Operation::Add { key, amount }),
+        (key(), any::<i64>(), any::<Option<u64>>())
+            .prop_map(|(key, amount, ttl_ms)| Operation::Add { key, amount, ttl_ms }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
         store_operation(),
         one_of(users::changes()).prop_map(|change| Operation::ChangeUsers(Box::new(change))),
@@ -879,7 +880,7 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
 
 fn warning() -> impl Strategy<Value = Warning> {
     use WarningKind::*;
-    let of_storage = [Corrupt, LostDirectory, Small, UnusedFiles, Full, LowDisk];
+    let of_storage = [Corrupt, LostDirectory, Small, UnusedFiles, Full, LowDisk, Sessions];
     let others = [Slow, NoLeader, Unreachable, Certificate, Unsafe, Conflict];
     let kind = proptest::sample::select([&of_storage[..], &others].concat());
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {

@@ -291,6 +291,7 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+        CompareTarget::Number(_) => unreachable!("no simulated client compares numbers"),
     };
     matches!(
         (compare.relation, order),

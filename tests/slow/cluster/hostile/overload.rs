@@ -40,16 +40,16 @@ fn pipelined_gets_of_a_large_value_all_succeed() -> Result<()> {
     })
 }
 
-/// Opens more named sessions than the limit allows. The excess must get `Busy` with a hint.
+/// Opens more named sessions than the limit allows. The excess must get `NoSpace` with a hint.
 #[test]
-fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
+fn named_sessions_over_the_limit_are_rejected() -> Result<()> {
     const BEYOND: u64 = 100;
     let target = Target::new()?;
     let (_, limit) = target.resource("named_sessions")?;
     target.withstands(|| {
         let (mut raw, _) = Raw::client(target.port())?;
         let mut written = 0;
-        let mut busy = 0;
+        let mut rejected = 0;
         for first in (0..limit + BEYOND).step_by(512) {
             let numbers = first..(first + 512).min(limit + BEYOND);
             let name = |number: u64| {
@@ -62,16 +62,16 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
             for _ in numbers {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
-                    ResponseBody::Error(RequestError::Busy { message, .. })
-                        if message.contains("close some sessions") =>
+                    ResponseBody::Error(RequestError::NoSpace(message))
+                        if message.contains("session close") =>
                     {
-                        busy += 1
+                        rejected += 1
                     }
                     other => anyhow::bail!("{other:?}"),
                 }
             }
         }
-        ensure!((written, busy) == (limit, BEYOND), "{written} written, {busy} busy");
+        ensure!((written, rejected) == (limit, BEYOND), "{written} written, {rejected} rejected");
         Ok(())
     })
 }
