@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::unstable::Admin;
 use kvstore_testkit::require_program;
 use kvstore_testkit::setup::{bootstrapped, run};
 use tempfile::TempDir;
@@ -42,5 +43,6 @@ fn recipes_run_and_print_what_the_guide_shows() -> Result<()> {
             ended.stderr
         );
     }
+    ensure!(cluster.client()?.sessions()?.value.is_empty(), "a recipe leaves a named session open");
     Ok(())
 }
