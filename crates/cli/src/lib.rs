@@ -44,7 +44,7 @@ pub use text_file::read_text;
 #[cfg(feature = "programs")]
 pub use tls::{DialFlags, ListenFlags};
 #[cfg(feature = "programs")]
-pub use usage::{one_line, print_help};
+pub use usage::{describe_split_list, one_line, print_help};
 
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed,
 /// which would change the exit status.

@@ -33,7 +33,7 @@ pub fn one_line(error: &clap::Error, list_options: &[&str]) -> String {
 
 /// Returns the message for `error` if its unexpected argument is the rest of a list that the shell
 /// has split, as in `--port 9001, 9002` or `--peers 9002 9003`.
-fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<String> {
+pub fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<String> {
     let context = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let ContextValue::String(rest) = context.iter().find_map(|kind| error.get(*kind))? else {
         return None;
@@ -41,13 +41,13 @@ fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<Str
     let words = Vec::from_iter(env::args_os().map(|word| word.to_string_lossy().into_owned()));
     let hint = (1..words.len()).filter(|at| words[*at] == *rest).find_map(|at| {
         let before = words[at - 1].as_str();
-        if before.ends_with(',') {
-            return Some("remove the space after the comma".to_owned());
-        }
         let (option, first) = match before.split_once('=') {
             Some((option, first)) if option.starts_with("--") => (option, first),
             _ => (words[at.checked_sub(2)?].as_str(), before),
         };
+        if before.ends_with(',') && option.starts_with("--") {
+            return Some("remove the space after the comma".to_owned());
+        }
         // Every address ends with its port, unlike a misspelled subcommand.
         let is_address =
             rest.trim_end_matches([',', '/']).ends_with(|it: char| it.is_ascii_digit());

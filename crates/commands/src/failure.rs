@@ -43,12 +43,16 @@ pub(crate) enum Failure {
         /// The error of the put.
         error: Error,
     },
-    /// `lock --no-wait` found the lock with this name held.
+    /// `lock --no-wait` or `--wait` found the lock with this name held.
     #[error("the lock {0} is held, so the command was not run")]
     LockHeld(String),
-    /// The command of `lock` or `elect` was ended for this reason.
-    #[error("lost the lock, and ended the command: {0}")]
-    LockLost(&'static str),
+    /// `lock` or `elect` could not rely on its lock any longer.
+    #[error("lost the lock, {outcome}: {why}")]
+    LockLost {
+        /// What has become of the command.
+        outcome: &'static str,
+        why: &'static str,
+    },
     /// A process, thread or signal handler for `lock` or `elect` could not be created.
     #[error("cannot run the command under the lock: {0}")]
     Supervision(io::Error),

@@ -41,6 +41,9 @@ pub use lock::run_lock_helper;
 use output::Output;
 pub use settings::ClientSettings;
 
+/// The options of `kv_client` that take a list of addresses.
+pub const LIST_OPTIONS: [&str; 2] = ["--port", "--endpoints"];
+
 /// Runs the command in `arguments` with `settings`, prints its result or its error, and returns the
 /// exit status.
 ///
@@ -54,6 +57,7 @@ pub fn run(
     let command = &arguments.command;
     let mut output = Output::new(settings.json, settings.is_backup_to_stdout(command));
     output.unreachable_hint = settings.unreachable_hint();
+    output.is_write_named = settings.write_id.is_some();
     let result = commands::run(command, settings, definition, &mut output).and_then(|status| {
         ignore_broken_pipe(output.flush())?;
         Ok(status)
@@ -65,7 +69,7 @@ pub fn run(
 /// output succeed. Anything else is a one-line usage error, which `json` also prints as an object.
 pub fn report_usage(error: &clap::Error, json: bool) -> ExitCode {
     let failure = if error.use_stderr() {
-        Failure::Usage(one_line(error, &["--port", "--endpoints"]))
+        Failure::Usage(one_line(error, &LIST_OPTIONS))
     } else {
         let Err(error) = print_help(error) else { return ExitCode::SUCCESS };
         Failure::Output(error)

@@ -9,13 +9,15 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Arg, CommandFactory, Parser};
-use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, Nodes, find_nodes, print_error};
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser};
+use kvstore_cli::{
+    DialFlags, ENDPOINTS_VARIABLE, Nodes, describe_split_list, find_nodes, print_error,
+};
 use kvstore_client::Secret;
-use kvstore_commands::{ClientSettings, CommandArguments, parse_duration};
+use kvstore_commands::{ClientSettings, CommandArguments, LIST_OPTIONS, parse_duration};
 use kvstore_tls::{Credential, unix_now};
 
-use crate::{etcdctl, habits, user};
+use crate::{etcdctl, habits, operands, user};
 
 /// The valid timeouts: 1 ms to 24 hours.
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
@@ -32,7 +34,7 @@ const DETAILS: &str = "\
 Exit status:
   0  success
   1  negative result: key or lease not found, mismatch, `txn` ran --else,
-     the lock is held (--no-wait), or `status` found no leader or no node
+     the lock is held (--no-wait, --wait), or `status` found no leader or no node
   2  usage error
   3  outcome unknown: the write may have been applied or may still be (or the
      result could not be written to standard output)
@@ -46,7 +48,8 @@ error message. The write is applied only once, and the retry prints the original
 the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for ten \
 minutes after its last write. Any other id names a session that is kept until `session close`.
 
-Arguments after `--` are taken literally: kv_client put -- -k - stores a dash.
+Arguments after `--` are taken literally: kv_client put -- -k - stores a dash. Put `--` before \
+keys and values that come from variables.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
 of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
@@ -93,7 +96,7 @@ pub(crate) struct Arguments {
     /// Time limit for the command, such as 2s [default: 20s]
     ///
     /// It includes retries and failover. It applies to each request of a command that sends
-    /// several, and does not limit a watch or the wait for a lock. The default for `snapshot` and
+    /// several, and does not limit a watch or the wait for a lock, which has --wait. The default for `snapshot` and
     /// `backup` is 60s.
     #[arg(long, value_name = "D", value_parser = parse_timeout)]
     pub(crate) timeout: Option<Duration>,
@@ -145,9 +148,7 @@ impl Arguments {
     fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
         let last_is_literal =
             words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
-        let arguments = Self::try_parse_from(&words).map_err(|error| {
-            habits::advice(&error, &words, &Self::command()).map_or(error, invalid)
-        })?;
+        let arguments = Self::from_arg_matches(&parse(&words)?)?;
         if let Some(message) = arguments.conflict() {
             return Err(invalid(message));
         }
@@ -235,6 +236,26 @@ impl Arguments {
     }
 }
 
+/// Parses `words`. An error never repeats an operand that is data, because that may be a secret.
+fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let first = match Arguments::command().try_get_matches_from(words) {
+        Ok(matches) => return Ok(matches),
+        Err(error) => error,
+    };
+    let command = Arguments::command();
+    operands::parse(&command, words).map_err(|error| {
+        let advice = habits::advice(&first, words, &command).filter(|_| error.use_stderr());
+        let surplus = || {
+            describe_split_list(&error, &LIST_OPTIONS).unwrap_or_else(|| {
+                "there is an unknown option or an operand too many: quote a key or a value that \
+                 contains spaces"
+                    .to_owned()
+            })
+        };
+        advice.or_else(|| operands::is_surplus(&error, words).then(surplus)).map_or(error, invalid)
+    })
+}
+
 /// Parses a timeout such as `2s`, which must be in [`TIMEOUT_RANGE_MS`].
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
     let timeout = parse_duration(text)?;
@@ -318,10 +339,49 @@ mod tests {
             ("endpoint|health", "there is no `endpoint`: use `status`"),
             ("get|k|--write-out=json", "there is no `get --write-out`: use `--json`"),
             ("lease|set", "unrecognized subcommand 'set'"),
-            ("get|k|set", "unexpected argument 'set'"),
+            ("get|k|set", "there is an unknown option or an operand too many"),
+            ("get|-p|9001|k", "there is no `get -p`: use `--port`"),
+            ("get|--prefx|k", "unexpected argument '--prefx' found; a similar argument exists"),
+            ("cas|-k|--absnt|v", "unexpected argument '--absnt' found; a similar argument exists"),
         ] {
             let error = read(&format!("kv_client|{line}"), Some("1")).unwrap_err();
             assert!(error.starts_with(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn help_succeeds_only_without_an_operand() {
+        let parse = |line: &str| parse(&Vec::from_iter(line.split(' ').map(OsString::from)));
+        for line in ["kv -h", "kv -V", "kv put -h", "kv --user put scan --help", "kv help put"] {
+            assert!(!parse(line).unwrap_err().use_stderr(), "{line}");
+        }
+        for line in [
+            "kv cas --absent k -h",
+            "kv put --help v",
+            "kv put k v -h",
+            "kv put -h -- --k",
+            "kv lock -h -- true",
+            "kv member remove 1 -h",
+        ] {
+            assert!(parse(line).unwrap_err().use_stderr(), "{line}");
+        }
+    }
+
+    #[test]
+    fn usage_error_never_repeats_a_value() {
+        for line in [
+            "put|k|my|secret",
+            "put|k|my|-secret",
+            "put|k|--|my|secret",
+            "put|k|--|my|--secret",
+            "put|k|my,|secret",
+            "put|k|-----BEGIN secret|--ttll|1s",
+            "put|k|--valu=secret",
+            "cas|--absent|k|secret|-secret",
+            "elect|name|-secret",
+        ] {
+            let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
+            assert!(!error.contains("secret"), "{line}: {error}");
         }
     }
 
@@ -367,6 +427,8 @@ mod tests {
             "--seq|1|put|k|v",
             "--client-id|c|--seq|1|get|k",
             "cas|k|v",
+            "txn",
+            "lock|job|--wait|1s|--no-wait|--|true",
             "cas|--absent|k|old|new",
             "bench|--reads|50",
             "bench|--watchers|2",

@@ -10,6 +10,7 @@
 mod arguments;
 mod etcdctl;
 mod habits;
+mod operands;
 mod user;
 
 use std::process::ExitCode;

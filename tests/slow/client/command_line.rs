@@ -376,8 +376,8 @@ fn wrong_usage_exits_2_with_one_line() {
         );
         assert!(stderr.starts_with("kv_client: "), "{stderr}");
     }
-    let (_, _, hinted) = line("127.0.0.1:15000", "put -k v");
-    assert!(hinted.starts_with("kv_client: unexpected argument '-k' found; to pass"), "{hinted}");
+    let (_, _, hinted) = line("127.0.0.1:15000", "put --k v");
+    assert!(hinted.starts_with("kv_client: unexpected argument '--k' found; "), "{hinted}");
     let (_, _, hinted) = line("127.0.0.1:15000", "--port 9001, 9002 status");
     assert!(hinted.contains("remove the space after the comma"), "{hinted}");
     let (_, _, hinted) = line("127.0.0.1:15000", "--port 9001 9002 status");

@@ -2,8 +2,11 @@
 //! cluster.
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::{ClientId, ClientName, Sequence, WriteId};
 use kvstore_local_cluster::Cluster;
-use kvstore_testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, running};
+use kvstore_testkit::setup::{
+    ProcessOutput, bootstrapped, bootstrapped_with, eventually, kv, kv_client, running,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -155,7 +158,7 @@ fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
     )?;
     has_fields(&failed["results"][1], &json!({ "found": false }))?;
 
-    let swap = "txn|--if|value(c) < 2|--if|create(c) > 1|--if|mod(c) != 0|--then|get \
+    let swap = "txn|--if|value(c) < '2'|--if|create(c) > 1|--if|mod(c) != 0|--then|get \
          c|--then|delete c|--then|get c";
     let text = kv_client(&cluster, 1, &swap.split('|').collect::<Vec<_>>())?;
     ensure!((text.status, text.text()) == (0, "OK\nget\tc\t1\ndelete\t1\nget\n"), "{text:?}");
@@ -205,12 +208,7 @@ fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
         ("txn|--then|put b 1|--else|put a 1|--else|delete a", 4, "duplicate_key", "twice"),
         (&too_many, 4, "too_many_operations", "12288"),
         (&too_large, 4, "too_large", "too large"),
-        (
-            "txn|--if|version(a) >= 1|--then|put a 1",
-            2,
-            "usage",
-            "--if 'version(a) >= 1': the operator",
-        ),
+        ("txn|--if|version(a) >= 1|--then|put a 1", 2, "usage", "--if number 1: the operator"),
         ("txn|--then|put a 1|--else|put a", 2, "usage", "--else 'put a': put takes"),
     ] {
         let ended = kv_json(&cluster, arguments)?;
@@ -362,4 +360,94 @@ fn watch_misses_nothing_while_its_node_and_then_all_nodes_are_killed() -> Result
     client.put("k", "after all")?;
     watch.expect("4\tput\tk\tafter all")?;
     watch.expect_exit(0).map(drop)
+}
+
+#[test]
+fn transaction_compares_numbers_and_rejects_what_it_would_misread() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    kv(&cluster, 0, "put n 100")?;
+    expect(&cluster, "txn|--if|number(n) < 20", 1, &json!({ "succeeded": false }))?;
+    expect(&cluster, "txn|--if|number(n) > 20|--then|put n 1.5", 0, &json!({ "succeeded": true }))?;
+    for text in ["txn|--if|number(n) < 20", "txn|--if|number(n) < 20|--else|put n 0"] {
+        expect(&cluster, text, 4, &json!({ "error": "not_a_number" }))?;
+    }
+    for text in ["txn", "txn|--if|value(n) < 20", "txn|--then|put n my secret"] {
+        let error = expect(&cluster, text, 2, &json!({ "error": "usage" }))?;
+        ensure!(!error.to_string().contains("secret"), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn key_with_a_ttl_still_expires_after_cas_and_add() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let lease = grant(&cluster, "1h")?;
+    kv(&cluster, 0, &format!("put service old --lease {lease}"))?;
+    expect(&cluster, "cas|service|old|new", 0, &json!({}))?;
+    expect(&cluster, "get|service", 0, &json!({ "value": "new", "lease": lease }))?;
+    expect(&cluster, "add|calls|1|--ttl|500ms", 0, &json!({ "sum": 1 }))?;
+    eventually("the end of the window", || {
+        (kv(&cluster, 0, "get calls").ok()?.status == 1).then_some(())
+    })
+}
+
+#[test]
+fn add_accepts_a_line_break_and_shows_a_value_that_it_rejects() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    kv_json(&cluster, "put|n|41\n")?;
+    expect(&cluster, "add|n|1", 0, &json!({ "sum": 42 }))?;
+    kv_json(&cluster, "put|n|\u{feff}41\n")?;
+    let rejected = kv(&cluster, 0, "add n 1")?;
+    ensure!(
+        rejected.status == 4 && rejected.stderr.contains(r#""\xef\xbb\xbf41\n""#),
+        "{rejected:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn repeated_write_says_that_its_result_is_old() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let writes = [
+        "cas --absent a 1",
+        "cas a 2 3",
+        "add a 1",
+        "delete a",
+        "delete a",
+        "delete --prefix a",
+        "txn --if mod(a)=0",
+        "lease grant --ttl 1h",
+    ];
+    for (sequence, write) in (1..).zip(writes) {
+        let words = format!("--client-id job --seq {sequence} {write}");
+        let (first, second) = (kv(&cluster, 0, &words)?, kv(&cluster, 0, &words)?);
+        ensure!(first.status == second.status, "{write}: {second:?}");
+        let says_so = [first, second].map(|ended| ended.stderr.contains("already applied"));
+        ensure!(says_so == [false, true], "{write}: {says_so:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn full_table_of_named_sessions_is_announced_and_its_error_has_the_cure() -> Result<()> {
+    let cluster = bootstrapped_with(1, &["--max-data-bytes", "1048576"])?;
+    let client = cluster.client()?;
+    let warnings = || -> Result<usize> {
+        Ok(kv(&cluster, 0, "status")?.text().matches("session close").count())
+    };
+    eventually("the quota", || {
+        (cluster.status(0).ok()?.quota.quota_bytes < u64::MAX).then_some(())
+    })?;
+    for number in 0..1024 {
+        ensure!(number != 700 || warnings()? == 0);
+        ensure!(number != 800 || warnings()? == 1);
+        let name = ClientName::new(format!("order-{number}").as_bytes()).context("too long")?;
+        let id = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
+        client.with_write_id(id).add("invoices", 1)?;
+    }
+    let next = "add|invoices|1|--client-id|next|--seq|1";
+    let error = expect(&cluster, next, 4, &json!({ "error": "no_space" }))?;
+    ensure!(error.to_string().contains("kv_client session close ID"), "{error}");
+    expect(&cluster, "session|close|order-0", 0, &json!({}))?;
+    expect(&cluster, next, 0, &json!({ "sum": 1025 })).map(drop)
 }

@@ -1,5 +1,7 @@
 //! Tests `kv_client lock` and `elect`: mutual exclusion, and the supervision of the command.
+//! `lock_job` has the tests of its descendants and of its terminal.
 
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
@@ -8,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::exits::has_ended;
-use kvstore_testkit::require_program;
 use kvstore_testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -20,11 +21,11 @@ const STUBBORN: &str =
     "(trap '' TERM; exec sleep 100) & trap 'echo TERM' TERM; echo $!; until wait; do :; done";
 
 /// Returns the command that runs a shell script under the lock `job`.
-fn locked(cluster: &Cluster, node: usize, ttl: &str, script: &str) -> Command {
+pub(crate) fn locked(cluster: &Cluster, node: usize, ttl: &str, script: &str) -> Command {
     kv_command(cluster, node, &["lock", "job", "--ttl", ttl, "--", "sh", "-c", script])
 }
 
-fn pid_from(line: &str) -> Result<Pid> {
+pub(crate) fn pid_from(line: &str) -> Result<Pid> {
     Pid::from_raw(line.trim().parse()?).context("not a process id")
 }
 
@@ -39,7 +40,7 @@ fn stubborn_holder(cluster: &Cluster, ttl: &str) -> Result<(Background, Pid)> {
     Ok((holder, child))
 }
 
-fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
+pub(crate) fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
     let has_count = || {
         kv(cluster, 0, "scan job/ --count").is_ok_and(|scan| scan.text() == format!("{count}\n"))
     };
@@ -47,7 +48,7 @@ fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
 }
 
 /// Checks that `child` has exited by the time that the next contender gets the lock.
-fn expect_end_before_next_holder(cluster: &Cluster, child: Pid) -> Result<()> {
+pub(crate) fn expect_end_before_next_holder(cluster: &Cluster, child: Pid) -> Result<()> {
     let _lock = cluster.client()?.lock("job", TIMEOUT, &Deadline::never())?;
     ensure!(
         has_ended(child, Duration::ZERO)?,
@@ -98,12 +99,38 @@ fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> 
     )?;
     ensure!(held.status == 1 && held.json()["error"] == "lock_held", "{held:?}");
     contenders[1].signal(Signal::INT)?;
-    contenders[1].expect_exit(130)?;
+    ensure!(contenders[1].end()?.0.signal() == Some(Signal::INT.as_raw()));
     ensure!(contenders[1].line().is_err(), "the interrupted waiter ran its command");
     wait_for_contenders(&cluster, 2)?;
     contenders[0].write("\n")?;
     contenders[0].expect_exit(0)?;
     contenders[2].expect("4")
+}
+
+#[test]
+fn only_wait_limits_the_wait_and_an_outlasted_timeout_says_so() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let lock = cluster.client()?.lock("job", TIMEOUT, &Deadline::never())?;
+    for wait in ["0s", "200ms"] {
+        let held = run(
+            kv_command(&cluster, 0, &["--json", "lock", "job", "--wait", wait, "--", "echo"]),
+            b"",
+        )?;
+        ensure!(held.status == 1 && held.json()["error"] == "lock_held", "{held:?}");
+        ensure!(kv(&cluster, 0, "lease list")?.text().lines().count() == 1, "a lease is left");
+    }
+    let mut limited = Background::kv(&cluster, 0, "lock job --wait 1h -- echo limited")?;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "3s"]);
+    command.args(["lock", "job", "--", "echo", "unlimited"]);
+    let mut unlimited = Background::start(command)?;
+    unlimited.expect_on_stderr("--wait")?;
+    lock.release()?;
+    for (waiter, line) in [(&mut limited, "limited"), (&mut unlimited, "unlimited")] {
+        waiter.expect(line)?;
+        waiter.expect_exit(0)?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -160,13 +187,6 @@ fn signals_reach_the_locked_command() -> Result<()> {
     holder.signal(Signal::TERM)?;
     holder.expect_exit(7)?;
     wait_for_contenders(&cluster, 0)
-}
-
-#[test]
-fn background_process_of_the_command_is_ended_before_the_lock_is_released() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    let holder = Background::start(locked(&cluster, 0, "5s", "trap '' TERM; sleep 100 & echo $!"))?;
-    expect_end_before_next_holder(&cluster, pid_from(&holder.line()?)?)
 }
 
 #[test]
@@ -286,64 +306,6 @@ fn observer_prints_the_value_of_each_elected_leader() -> Result<()> {
     Ok(())
 }
 
-/// An interactive shell on a pseudo-terminal.
-struct Shell(Background);
-
-impl Shell {
-    /// Types `input`, and waits for a line of output that contains `expected`.
-    fn enter(&mut self, input: &str, expected: &str) -> Result<()> {
-        self.0.write(input)?;
-        let mut lines = Vec::new();
-        while !lines.last().is_some_and(|line: &String| line.contains(expected)) {
-            lines.push(
-                self.0
-                    .line()
-                    .with_context(|| format!("no {expected:?} after {input:?}: {lines:?}"))?,
-            );
-        }
-        Ok(())
-    }
-}
-
-#[test]
-fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
-    require_program("script");
-    let cluster = bootstrapped(1)?;
-    let lock = format!(
-        "{} --port {} lock job --ttl 1h --",
-        env!("CARGO_BIN_EXE_kv_client"),
-        cluster.port(0)
-    );
-    let mut terminal = Command::new("env");
-    terminal.args([
-        "--default-signal",
-        "SHELL=/bin/sh",
-        "HISTFILE=",
-        "TERM=dumb",
-        "script",
-        "--quiet",
-    ]);
-    terminal
-        .args(["--command", "exec bash --norc --noediting -b -i", "/dev/null"])
-        .env("LOCK", lock);
-    let mut shell = Shell(Background::start(terminal)?);
-    // The terminal echoes what is typed, so each expected text is one that only a command can
-    // produce.
-    shell.enter("$LOCK sh -c 'echo $((6 * 7)); exec tr a-z A-Z'\n", "42")?;
-    shell.enter("first\n", "FIRST")?;
-    shell.enter("\x1a", "Stopped")?;
-    shell.enter("fg; echo status=$?\n", "exec tr")?;
-    shell.enter("second\n", "SECOND")?;
-    shell.enter("\x03", "status=130")?;
-    // In a pipeline, the command gets the terminal only when it reads from it.
-    shell.enter("$LOCK sh -c 'echo $((6 * 8)); head -n 1' | stdbuf -oL tr a-z A-Z\n", "48")?;
-    shell.enter("third\n", "THIRD")?;
-    // A script has no job control, so it relies on `kv_client` to give the terminal back.
-    shell.enter("sh -c '$LOCK true; echo $((6 * 9)); head -n 1 | tr a-z A-Z'\n", "54")?;
-    shell.enter("fourth\n", "FOURTH")?;
-    wait_for_contenders(&cluster, 0)
-}
-
 #[test]
 fn observer_prints_neither_a_plain_key_nor_the_leader_of_a_nested_election() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -359,73 +321,4 @@ fn observer_prints_neither_a_plain_key_nor_the_leader_of_a_nested_election() -> 
     first.release()?;
     let _second = campaign("db", "second")?;
     observer.expect("second")
-}
-
-/// A script whose descendants have left its process group, and ignore SIGTERM. One of them is an
-/// orphan. Each prints its process id.
-const ESCAPING: &str = "work='trap \"\" TERM; echo $$; exec sleep 100'; \
-    (timeout 600 sh -c \"$work\" &); timeout 600 sh -c \"$work\" & read line";
-
-/// Promise: Locks and elections.
-#[test]
-fn descendants_in_other_process_groups_are_ended_however_the_lock_ends() -> Result<()> {
-    for ending in ["exit", "outage", "killed", "stopped", "watchdog killed"] {
-        let cluster = bootstrapped(1)?;
-        let script = format!("echo $PPID; {ESCAPING}");
-        let mut holder = Background::start(locked(&cluster, 0, "5s", &script))?;
-        let next_pid = || pid_from(&holder.line()?);
-        let (watchdog, workers) = (next_pid()?, [next_pid()?, next_pid()?]);
-        match ending {
-            "exit" => holder.write("\n")?,
-            "outage" => {
-                stop(&cluster, 0)?;
-                holder.expect_exit(3)?;
-                cluster.signal(0, Signal::CONT)?;
-            }
-            "killed" => holder.signal(Signal::KILL)?,
-            "stopped" => holder.signal(Signal::STOP)?,
-            _ => kill_process(watchdog, Signal::KILL)?,
-        }
-        expect_end_before_next_holder(&cluster, workers[0]).context(ending)?;
-        ensure!(has_ended(workers[1], Duration::ZERO)?, "{ending}");
-    }
-    Ok(())
-}
-
-#[test]
-fn daemon_of_the_command_and_inherited_child_of_kv_client_are_spared() -> Result<()> {
-    for kills_watchdog in [false, true] {
-        let cluster = bootstrapped(1)?;
-        let script = "echo $PPID; setsid sh -c 'echo $$; exec sleep 100' 2>&- & read line";
-        let lock = locked(&cluster, 0, "1h", script);
-        let mut shell = Command::new("sh");
-        shell.args(["-c", "sleep 100 2>&- & echo $!; exec \"$@\"", "sh"]);
-        shell.arg(lock.get_program()).args(lock.get_args());
-        let mut holder = Background::start(shell)?;
-        let next_pid = || pid_from(&holder.line()?);
-        let (inherited, watchdog, daemon) = (next_pid()?, next_pid()?, next_pid()?);
-        if kills_watchdog {
-            kill_process(watchdog, Signal::KILL)?;
-        } else {
-            holder.write("\n")?;
-        }
-        holder.expect_exit(if kills_watchdog { 3 } else { 0 })?;
-        for spared in [inherited, daemon] {
-            ensure!(!has_ended(spared, Duration::ZERO)?);
-            kill_process(spared, Signal::KILL)?;
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn orphan_that_exits_is_reaped_while_the_command_runs() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    let mut holder =
-        Background::start(locked(&cluster, 0, "1h", "(sleep 100 & echo $!); read line"))?;
-    let orphan = holder.line()?;
-    kill_process(pid_from(&orphan)?, Signal::KILL)?;
-    eventually("no zombie", || fs::metadata(format!("/proc/{orphan}")).err())?;
-    holder.write("\n")?;
-    holder.expect_exit(0).map(drop)
 }

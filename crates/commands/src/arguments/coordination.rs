@@ -21,8 +21,8 @@ pub(crate) struct PutLease {
 /// The arguments of `txn`.
 #[derive(Debug, Args)]
 pub(crate) struct TxnArguments {
-    /// A condition, such as 'value(KEY) = V'. Compare value, version, create or mod with =, !=, <
-    /// or >. A missing key has version 0
+    /// A condition, such as 'value(KEY) = V'. Compare value, number, version, create or mod with =,
+    /// !=, < or >. A missing key has number and version 0
     #[arg(long = "if", value_name = "COND")]
     pub(crate) conditions: Vec<OsString>,
     /// An operation that runs if all conditions hold: 'put KEY VALUE', 'delete KEY' or 'get KEY'.
@@ -32,6 +32,12 @@ pub(crate) struct TxnArguments {
     /// An operation that runs if any condition does not hold
     #[arg(long = "else", value_name = "OP")]
     pub(crate) otherwise: Vec<OsString>,
+}
+
+impl TxnArguments {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.conditions.is_empty() && self.then.is_empty() && self.otherwise.is_empty()
+    }
 }
 
 /// The arguments of `watch`.
@@ -95,6 +101,7 @@ pub(crate) enum LeaseCommand {
 #[derive(Debug, Args)]
 pub(crate) struct LockArguments {
     /// The name of the lock. Its keys are NAME/LEASE_ID
+    #[arg(allow_negative_numbers = true)]
     pub(crate) name: OsString,
     /// How long the lock outlives a holder that has died or is cut off; at least 500ms
     #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
@@ -102,6 +109,9 @@ pub(crate) struct LockArguments {
     /// Exit with 1 instead of waiting if the lock is held
     #[arg(long)]
     pub(crate) no_wait: bool,
+    /// Exit with 1 if the lock is still held after this time, such as 30s [default: no limit]
+    #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "no_wait")]
+    pub(crate) wait: Option<Duration>,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) program: Vec<OsString>,
@@ -111,6 +121,7 @@ pub(crate) struct LockArguments {
 #[derive(Debug, Args)]
 pub(crate) struct ElectArguments {
     /// The name of the election. Its keys are NAME/LEASE_ID
+    #[arg(allow_negative_numbers = true)]
     pub(crate) name: OsString,
     /// The value that observers see while this process is the leader, such as its address
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]

@@ -1,6 +1,7 @@
 //! The subcommands of `kv_client` and their arguments. Most doc comments here are help texts.
 //!
-//! Keys, values and client ids are raw bytes, so they need not be valid UTF-8.
+//! Keys, values and client ids are raw bytes, so they need not be valid UTF-8. An operand with
+//! `allow_negative_numbers` is data, and `kv_client` accepts it with any other leading dash too.
 
 pub(crate) mod coordination;
 mod since;
@@ -90,6 +91,9 @@ impl CommandArguments {
             ClientCommand::Delete { key: Some(key), prefix: true, .. } if key.is_empty() => {
                 Some("the prefix is empty: give one, or run `delete --all` to delete every key")
             }
+            ClientCommand::Txn(txn) if txn.is_empty() => {
+                Some("txn needs --if, --then or --else, and does not read standard input")
+            }
             ClientCommand::Bench(load) => load.conflict(),
             _ => None,
         }
@@ -148,7 +152,8 @@ pub(crate) enum ClientCommand {
     },
     /// Compare and set a key
     ///
-    /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist.
+    /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist. The key keeps
+    /// its lease.
     #[command(override_usage = "kv_client cas KEY OLD NEW\n       \
                                 kv_client cas --absent KEY NEW")]
     Cas(Cas),
@@ -163,6 +168,9 @@ pub(crate) enum ClientCommand {
         /// What to add, which may be negative
         #[arg(allow_negative_numbers = true)]
         amount: i64,
+        /// If this creates the key, delete it after this time, such as 1m
+        #[arg(long, value_name = "D", value_parser = coordination::parse_duration)]
+        ttl: Option<Duration>,
     },
     /// Print the keys with a prefix, and their values
     ///
@@ -186,7 +194,8 @@ pub(crate) enum ClientCommand {
     Lease(LeaseCommand),
     /// Run a command while holding a lock
     ///
-    /// If the lock's lease cannot be renewed, the command is ended before the lease can expire.
+    /// If the lock's lease cannot be renewed, the command is ended before the lease can expire. After
+    /// a command that succeeds, the lock is held until its background processes have exited too.
     Lock(LockArguments),
     /// Run a command as the leader of an election, or observe one
     ///
@@ -356,6 +365,7 @@ pub(crate) enum SessionCommand {
     /// Close a session and discard its cached write results
     Close {
         /// The client id of the session
+        #[arg(allow_negative_numbers = true)]
         id: OsString,
     },
 }

@@ -188,12 +188,14 @@ impl Runner<'_> {
     }
 
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
-        let LockArguments { name, ttl, no_wait, program } = arguments;
+        let LockArguments { name, ttl, no_wait, wait, program } = arguments;
         let claim = Claim {
             name: self.settings.name(name)?,
             value: Vec::new(),
             ttl: *ttl,
-            waits: !no_wait,
+            wait: if *no_wait { Some(Duration::ZERO) } else { *wait },
+            timeout: self.settings.timeout,
+            is_election: false,
         };
         lock::run(&self.client, &claim, program)
     }
@@ -201,8 +203,14 @@ impl Runner<'_> {
     pub(super) fn elect(&mut self, arguments: &ElectArguments) -> Result<u8, Failure> {
         let ElectArguments { name, value, ttl, program, .. } = arguments;
         let Some(value) = value else { return self.observe(name) };
-        let claim =
-            Claim { name: self.settings.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
+        let claim = Claim {
+            name: self.settings.name(name)?,
+            value: bytes(value),
+            ttl: *ttl,
+            wait: None,
+            timeout: None,
+            is_election: true,
+        };
         lock::run(&self.client, &claim, program)
     }
 

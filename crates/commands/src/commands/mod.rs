@@ -16,7 +16,7 @@ use coordination::is_closed;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
 use kvstore_client::unstable::Admin;
 use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection};
+use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
 use kvstore_protocol::client::{
@@ -42,6 +42,8 @@ const NOT_DONE: u8 = 4;
 
 /// The longest time for which a command that has failed asks the nodes for their warnings.
 const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
+/// The most bytes that an error shows of a value that is no number. The longest number has 20.
+const MAX_SHOWN_BYTES: usize = 24;
 
 /// Runs `command`, and returns its exit status. `definition` returns the command line that
 /// `generate` documents.
@@ -123,7 +125,7 @@ impl Runner<'_> {
             ClientCommand::Delete { key: Some(key), prefix: true, .. } => self.delete_prefix(key),
             ClientCommand::Delete { key: None, .. } => self.delete_prefix(&OsString::new()),
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
-            ClientCommand::Add { key, amount } => self.add(key, *amount),
+            ClientCommand::Add { key, amount, ttl } => self.add(key, *amount, *ttl),
             ClientCommand::Scan(scan) => self.scan(scan),
             ClientCommand::Txn(txn) => self.txn(txn),
             ClientCommand::Watch(watch) => self.watch(watch),
@@ -361,9 +363,21 @@ impl Runner<'_> {
         }
     }
 
-    fn add(&mut self, key: &OsString, amount: i64) -> Result<u8, Failure> {
+    fn add(&mut self, key: &OsString, amount: i64, ttl: Option<Duration>) -> Result<u8, Failure> {
         let key = self.settings.name(key)?;
-        let reply = self.writer()?.add(key, amount)?;
+        let mut result = match ttl {
+            Some(ttl) => self.writer()?.add_with_ttl(&key, amount, ttl),
+            None => self.writer()?.add(&key, amount),
+        };
+        // Show the value, because `get` would hide a stray space or a byte order mark.
+        if let Err(Error::Rejected { reason: Rejection::NotANumber, message, .. }) = &mut result
+            && let Ok(Reply { value: Some(value), .. }) = self.client.get(&key)
+        {
+            let shown = &value[..value.len().min(MAX_SHOWN_BYTES)];
+            let rest = if shown.len() < value.len() { "..." } else { "" };
+            *message += &format!(" (it is now \"{}\"{rest})", shown.escape_ascii());
+        }
+        let reply = result?;
         done(self.output.print_result(&reply, json!({ "sum": reply.value }), reply.value))
     }
 

@@ -35,6 +35,7 @@ impl Group {
 }
 
 /// A change in the state of the command's main process.
+#[derive(Clone, Copy)]
 pub(super) enum Change {
     Exited(u8),
     Stopped(Signal),

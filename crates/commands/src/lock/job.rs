@@ -1,112 +1,180 @@
 //! Finds and ends the *job*: the command and its descendants.
 //!
-//! The command's process group is not enough, because programs such as `timeout` create their own.
-//! The session is too much, because the job shares it with the user's shell. A descendant that has
-//! started a session of its own is a daemon, and is spared.
+//! Only the process that has adopted the job's orphans can do that, which is the watchdog or, after
+//! its death, `kv_client`. The kernel tells a parent whether it has a running child, even if `/proc`
+//! hides that child.
 
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, io, mem, thread};
 
-use rustix::process::{Pid, RawPid, Signal, getpid, kill_process};
+use kvstore_cli::print_error;
+use rustix::io::Errno;
+use rustix::process::{Pid, RawPid, Signal, getpid, kill_process, test_kill_process};
+use rustix::termios::{LocalModes, tcgetattr};
 
 use super::group::Group;
-use super::platform::{has_unlisted_process, processes};
+use super::platform::{has_running_child, has_unlisted_process, hidden_child, process, processes};
 use super::schedule::now;
 
-/// How often a job that is being ended is checked for running processes. No event reports that it
-/// has none.
+/// How often a job is checked for running processes. No event reports that it has none.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// An entry of the system's process table.
 pub(super) struct Process {
     pub(super) id: Pid,
+    pub(super) name: String,
     pub(super) parent: RawPid,
     pub(super) group: RawPid,
     pub(super) session: RawPid,
     pub(super) is_zombie: bool,
 }
 
-/// Returns the children of this process.
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.id, self.name.escape_debug())
+    }
+}
+
+/// Returns the children of this process that the process table lists.
 pub(super) fn children() -> Vec<Pid> {
-    let parent = getpid().as_raw_nonzero().get();
+    let parent = getpid().as_raw_pid();
     processes().filter(|process| process.parent == parent).map(|process| process.id).collect()
 }
 
-/// The command's process group, and the descendants of `ancestor` that are in its session.
+/// Prints `line` on stderr without any risk of blocking the caller, which has a job to end in time.
+pub(super) fn note(line: String) {
+    // After `stty tostop`, a write would stop this whole process, which is in the background.
+    if !tcgetattr(io::stderr()).is_ok_and(|it| it.local_modes.contains(LocalModes::TOSTOP)) {
+        _ = thread::Builder::new().spawn(move || print_error(line));
+    }
+}
+
+/// What ending a job took. Each case says that all of its processes were seen to exit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ended {
+    /// No process was running.
+    Already,
+    BySignals,
+    /// A process could not be signalled, and had to be awaited.
+    Late,
+}
+
+/// The descendants of this process.
 pub(super) struct Job {
     pub(super) group: Group,
-    /// The process that started the command, or has adopted it. It also adopts the job's orphans.
-    pub(super) ancestor: Pid,
-    /// The children of `ancestor` that do not belong to the job, nor do their descendants.
-    pub(super) unrelated: Vec<Pid>,
+    /// Whether the descendants that have left this process's session do not count.
+    pub(super) spares_daemons: bool,
+    /// The children of this process that do not belong to the job, nor do their descendants.
+    unrelated: Vec<Pid>,
+    /// The processes that were reported because they may not be signalled.
+    denied: Vec<Pid>,
+    /// Where the search for a hidden process begins, so that it is usually short.
+    last_hidden: Pid,
 }
 
 impl Job {
-    /// Sends SIGTERM, and then SIGKILL when the job has exited or at `kill_at`. Returns once no
-    /// process is left.
-    pub(super) fn terminate(&self, kill_at: Duration) {
+    pub(super) fn new(group: Group, unrelated: Vec<Pid>) -> Self {
+        Self { group, spares_daemons: false, unrelated, denied: Vec::new(), last_hidden: group.0 }
+    }
+
+    /// Sends SIGTERM, and then SIGKILL at `kill_at`. Returns once no process is left.
+    pub(super) fn terminate(&mut self, kill_at: Duration) -> Ended {
+        if !has_running_child() && !has_unlisted_process(self.group.0) {
+            return Ended::Already;
+        }
         // After `kill_at`, a stopped process must not run again, not even to handle SIGTERM.
         if now() < kill_at {
             self.signal(&[Signal::TERM, Signal::CONT], kill_at);
         }
-        while now() < kill_at && self.is_running(kill_at) {
+        while now() < kill_at && self.signal(&[], kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
         }
-        // Do this even if the job seems to have exited: a search can miss a process that was just
-        // forked.
-        self.kill();
-    }
-
-    /// Sends SIGKILL until no process is left. A killed process may have just forked, or may still
-    /// be finishing a system call, such as a write to the protected resource.
-    pub(super) fn kill(&self) {
         // Also kill the main process directly, because it may have moved to another group.
         _ = kill_process(self.group.0, Signal::KILL);
-        loop {
-            self.signal(&[Signal::KILL], Duration::MAX);
-            if !self.is_running(Duration::MAX) {
-                return;
+        // A killed process may have just forked, or may still be finishing a system call, such as a
+        // write to the protected resource.
+        for round in 1.. {
+            if !self.signal(&[Signal::KILL], Duration::MAX) {
+                break;
             }
-            thread::sleep(POLL_INTERVAL);
+            // A process that may not be signalled can run on for hours.
+            thread::sleep(POLL_INTERVAL * round.min(20));
         }
+        if self.denied.is_empty() { Ended::BySignals } else { Ended::Late }
     }
 
-    /// Sends each of `signals` once to every process.
-    fn signal(&self, signals: &[Signal], deadline: Duration) {
+    /// Sends each of `signals` once to every process, and names those that may not be signalled.
+    /// Returns whether any process was running.
+    pub(super) fn signal(&mut self, signals: &[Signal], deadline: Duration) -> bool {
         signals.iter().for_each(|signal| self.group.signal(*signal));
-        let group = self.group.0.as_raw_nonzero().get();
-        for process in self.members(deadline).iter().filter(|process| process.group != group) {
-            signals.iter().for_each(|signal| _ = kill_process(process.id, *signal));
+        let running = self.running(deadline);
+        for process in &running {
+            self.report_if_denied(process);
+            if process.group != self.group.0.as_raw_pid() {
+                signals.iter().for_each(|signal| _ = kill_process(process.id, *signal));
+            }
+        }
+        !running.is_empty() || has_unlisted_process(self.group.0)
+    }
+
+    /// Names `process` and the cure on stderr, the first time that it may not be signalled.
+    fn report_if_denied(&mut self, process: &Process) {
+        if test_kill_process(process.id) == Err(Errno::PERM) && !self.denied.contains(&process.id) {
+            self.denied.push(process.id);
+            note(format!(
+                "kv_client: may not signal process {process}, which belongs to another user: end \
+                 it with `sudo kill -KILL {}`. To avoid this, run kv_client itself under sudo",
+                process.id
+            ));
         }
     }
 
-    fn is_running(&self, deadline: Duration) -> bool {
-        has_unlisted_process(self.group.0)
-            || self.members(deadline).iter().any(|process| !process.is_zombie)
+    /// Returns the running processes that are no daemons, or `None` if there are none. The list is
+    /// empty if the system cannot name them.
+    pub(super) fn in_session(&mut self, deadline: Duration) -> Option<Vec<Process>> {
+        let spared = mem::replace(&mut self.spares_daemons, true);
+        let running = self.running(deadline);
+        self.spares_daemons = spared;
+        (!running.is_empty() || has_unlisted_process(self.group.0)).then_some(running)
     }
 
-    /// Returns the job's processes. Stops reading the process table at `deadline`, because that can
-    /// be slow on a machine with many processes.
-    fn members(&self, deadline: Duration) -> Vec<Process> {
+    /// Returns the job's running processes. It searches twice before it returns none, because one
+    /// search can miss a process whose parent has just forked it and exited.
+    fn running(&mut self, deadline: Duration) -> Vec<Process> {
+        let members = self.members(deadline);
+        if members.is_empty() { self.members(deadline) } else { members }
+    }
+
+    /// Searches for the job's running processes. Stops at `deadline`, because the search can be slow
+    /// on a machine with many processes.
+    fn members(&mut self, deadline: Duration) -> Vec<Process> {
+        let Some(local) = process(getpid()).filter(|_| has_running_child()) else {
+            return Vec::new();
+        };
         let mut by_parent = BTreeMap::<RawPid, Vec<Process>>::new();
-        let mut session = None;
         for process in processes().take_while(|_| now() < deadline) {
-            if process.id == self.ancestor {
-                session = Some(process.session);
-            } else if !self.unrelated.contains(&process.id) {
+            if !self.unrelated.contains(&process.id) {
                 by_parent.entry(process.parent).or_default().push(process);
             }
         }
+        let counts = |process: &Process| {
+            !process.is_zombie && (!self.spares_daemons || process.session == local.session)
+        };
         let mut members = Vec::new();
-        let mut parents = vec![self.ancestor];
+        let mut parents = vec![local.id];
         while let Some(parent) = parents.pop() {
-            for child in by_parent.remove(&parent.as_raw_nonzero().get()).unwrap_or_default() {
+            for child in by_parent.remove(&parent.as_raw_pid()).unwrap_or_default() {
                 parents.push(child.id);
-                if Some(child.session) == session {
-                    members.push(child);
-                }
+                members.extend(Some(child).filter(counts));
             }
+        }
+        // A hidden descendant is found once its parent has exited, which makes it a child.
+        if members.is_empty()
+            && let Some(hidden) = hidden_child(self.last_hidden, &local, deadline, counts)
+        {
+            self.last_hidden = hidden.id;
+            members.push(hidden);
         }
         members
     }

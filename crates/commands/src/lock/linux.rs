@@ -2,12 +2,19 @@
 //! functions.
 
 use std::path::PathBuf;
+use std::time::Duration;
 use std::{fs, io};
 
+use nix::unistd::{getpgid, getsid};
+use rustix::io::Errno;
 pub(super) use rustix::process::set_parent_process_death_signal;
-use rustix::process::{Pid, getpid, set_child_subreaper};
+use rustix::process::{Pid, RawPid, WaitId, WaitIdOptions, getpid, set_child_subreaper, waitid};
 
 use super::job::Process;
+use super::schedule::now;
+
+/// The highest value that `kernel.pid_max` can have.
+const HIGHEST_PID_LIMIT: RawPid = 1 << 22;
 
 /// Returns the path of the running executable. It works even after an upgrade has replaced the
 /// file.
@@ -22,19 +29,60 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
 
 /// Reads the process table.
 pub(super) fn processes() -> impl Iterator<Item = Process> {
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
-        let id = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        // The other fields follow the process name, which may contain any byte.
-        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        let mut fields = fields.split_whitespace();
-        let is_zombie = fields.next()? == "Z";
-        let mut next = || fields.next()?.parse().ok();
-        Some(Process { id, parent: next()?, group: next()?, session: next()?, is_zombie })
-    })
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| process(Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?))
 }
 
-/// Returns `false`, because [`processes`] lists them all.
+/// Reads one entry of the process table.
+pub(super) fn process(id: Pid) -> Option<Process> {
+    let stat = String::from_utf8_lossy_owned(fs::read(format!("/proc/{id}/stat")).ok()?);
+    // The name may contain any character, also a parenthesis.
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let mut fields = fields.split_whitespace();
+    let is_zombie = fields.next()? == "Z";
+    let mut next = || fields.next()?.parse().ok();
+    let name = name.to_owned();
+    Some(Process { id, name, parent: next()?, group: next()?, session: next()?, is_zombie })
+}
+
+/// Returns whether this process has a child that has not exited.
+pub(super) fn has_running_child() -> bool {
+    is_running_child(WaitId::All)
+}
+
+/// Returns whether `id` selects a running child. A wait for a stop fails for any other process, even
+/// for a child that has exited and is not reaped yet.
+fn is_running_child(id: WaitId<'_>) -> bool {
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(waitid(id, options), Err(Errno::CHILD))
+}
+
+/// Returns a running child of the `local` process that `is_wanted`, if `/proc` is mounted with
+/// `hidepid`. That option hides the processes of other users, and this tries every process id from
+/// `first` on, until `deadline`.
+pub(super) fn hidden_child(
+    first: Pid,
+    local: &Process,
+    deadline: Duration,
+    is_wanted: impl Fn(&Process) -> bool,
+) -> Option<Process> {
+    fs::read_to_string("/proc/self/mounts").ok().filter(|mounts| mounts.contains("hidepid="))?;
+    let limit = fs::read_to_string("/proc/sys/kernel/pid_max").ok();
+    let limit = limit.and_then(|limit| limit.trim().parse().ok()).unwrap_or(HIGHEST_PID_LIMIT);
+    let ids = (first.as_raw_pid()..limit).chain(1..first.as_raw_pid());
+    let ids = ids.take_while(|_| now() < deadline).filter_map(Pid::from_raw);
+    let hidden = ids.filter(|id| is_running_child(WaitId::Pid(*id)) && process(*id).is_none());
+    let describe = |id: Pid| {
+        // Unlike rustix, nix accepts the id 0 of a session that began outside this PID namespace.
+        let child = Some(nix::unistd::Pid::from_raw(id.as_raw_pid()));
+        let (group, session) = (getpgid(child).ok()?.as_raw(), getsid(child).ok()?.as_raw());
+        let (name, parent) = ("hidden".to_owned(), local.id.as_raw_pid());
+        Some(Process { id, name, parent, group, session, is_zombie: false })
+    };
+    hidden.filter_map(describe).find(is_wanted)
+}
+
+/// Returns `false`, because [`processes`] and [`hidden_child`] find them all.
 pub(super) fn has_unlisted_process(_group: Pid) -> bool {
     false
 }

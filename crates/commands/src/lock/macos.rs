@@ -3,6 +3,7 @@
 
 pub(super) use std::env::current_exe as this_program;
 use std::io;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, test_kill_process_group};
 
@@ -22,6 +23,26 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
 /// Returns no process, because macOS has no `/proc`. The job is then only the command's group.
 pub(super) fn processes() -> impl Iterator<Item = Process> {
     std::iter::empty()
+}
+
+/// Returns `None`, like [`processes`].
+pub(super) fn process(_: Pid) -> Option<Process> {
+    None
+}
+
+/// Returns `false`, because [`has_unlisted_process`] finds the job.
+pub(super) fn has_running_child() -> bool {
+    false
+}
+
+/// Returns `None`, because [`has_unlisted_process`] finds the job.
+pub(super) fn hidden_child(
+    _: Pid,
+    _: &Process,
+    _: Duration,
+    _: impl Fn(&Process) -> bool,
+) -> Option<Process> {
+    None
 }
 
 /// Returns whether the group has a process that is not a zombie. Unlike Linux, macOS rejects a

@@ -4,10 +4,14 @@
 //! take part, each the child of the one before, and each in a separate process group:
 //!
 //! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, gives the
-//!   command control of the [`terminal`], and ends the job at the time in the [`schedule`].
-//! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or
-//!   stopped. It adopts the job's orphans, so that they remain its descendants.
+//!   command control of the [`terminal`], and decides when the job ends.
+//! - The [`watchdog`] ends the job. It has a copy of the [`schedule`], and follows it if
+//!   `kv_client` is killed or stopped. It adopts the job's orphans, so that they remain its
+//!   descendants.
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
+//!
+//! Every descendant is ended, unless the command exits with 0 by itself. Then a descendant that has
+//! left the session is a daemon, and is spared. `lock` waits for the others, and `elect` ends them.
 
 mod group;
 mod job;
@@ -23,14 +27,15 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+use job::Ended;
 use kvstore_cli::{print_error, shell_word, with_hint};
 use kvstore_client::{Client, Deadline, Error, Lock};
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
 use signal_hook::iterator::Signals;
 use supervisor::Ending;
 
@@ -59,8 +64,11 @@ pub(crate) struct Claim {
     /// The value that observers of an election see.
     pub(crate) value: Vec<u8>,
     pub(crate) ttl: Duration,
-    /// Whether to wait if another process holds the lock.
-    pub(crate) waits: bool,
+    /// How long to wait while another process holds the lock, or `None` for no limit.
+    pub(crate) wait: Option<Duration>,
+    /// The user's `--timeout`, which does not limit that wait.
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) is_election: bool,
 }
 
 /// Something that the main thread waits for.
@@ -72,8 +80,8 @@ enum Event {
     Failed(Error),
 }
 
-/// Runs the watchdog or the command's launcher if this process was started as one of them, and
-/// returns its exit status. Returns `None` in any other process.
+/// Runs the watchdog, the witness or the command's launcher if this process was started as one of
+/// them, and returns its exit status. Returns `None` in any other process.
 ///
 /// `lock` and `elect` start these helpers from the current executable, so `main` must call this
 /// first. They are selected by the program name, so that they are not part of the command-line
@@ -82,6 +90,7 @@ pub fn run_lock_helper() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     match arguments.next()?.to_str()? {
         watchdog::NAME => Some(watchdog::main()),
+        terminal::WITNESS_NAME => Some(terminal::witness_main()),
         group::LAUNCHER_NAME => Some(group::launcher_main(arguments)),
         _ => None,
     }
@@ -91,50 +100,73 @@ pub fn run_lock_helper() -> Option<ExitCode> {
 pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Result<u8, Failure> {
     let (sender, events) = mpsc::channel();
     receive_signals(sender.clone()).map_err(Failure::Supervision)?;
-    let lock = if claim.waits {
-        loop {
-            match wait_in_queue(client, claim.clone(), sender.clone(), &events) {
-                Event::Acquired(lock) => break *lock,
-                // Join the queue again, because a waiter that was cut off for a while should keep
-                // waiting for the lock.
-                Event::Failed(Error::LockLost) => print_error(
-                    "kv_client: note: the lease ended while waiting; joining the queue again",
-                ),
-                Event::Failed(error) => return Err(Failure::before(NOT_RUN, error)),
-                Event::Signal(signal) => return Ok(group::status_for_signal(signal.as_raw())),
-            }
+    let began = Instant::now();
+    let held = || Failure::LockHeld(shell_word(&claim.name));
+    let lock = loop {
+        if claim.wait.is_some_and(|wait| wait <= began.elapsed()) {
+            // The last attempt does not wait. It also tells a held lock from an outage.
+            let lock = client.try_lock(&claim.name, claim.ttl);
+            break lock.map_err(|error| Failure::before(NOT_RUN, error))?.ok_or_else(held)?;
         }
-    } else {
-        client
-            .try_lock(&claim.name, claim.ttl)
-            .map_err(|error| Failure::before(NOT_RUN, error))?
-            .ok_or_else(|| Failure::LockHeld(shell_word(&claim.name)))?
+        match wait_in_queue(client, claim.clone(), began, sender.clone(), &events) {
+            Event::Acquired(lock) => break *lock,
+            // Join the queue again, because a waiter that was cut off for a while should keep
+            // waiting for the lock.
+            Event::Failed(Error::LockLost) => print_error(
+                "kv_client: note: the lease ended while waiting; joining the queue again",
+            ),
+            Event::Failed(Error::LockTimedOut) => {}
+            Event::Failed(error) => return Err(Failure::before(NOT_RUN, error)),
+            Event::Signal(signal) => return Ok(exit_as(group::status_for_signal(signal.as_raw()))),
+        }
     };
     // Release the lock explicitly. Dropping it would not wait for the release, and this process is
     // about to exit.
-    match supervisor::run(&lock, claim.ttl, program, &events) {
+    let release = |lock: Lock| {
+        if let Err(error) = lock.release() {
+            let error = with_hint(&error);
+            print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+        }
+    };
+    match supervisor::run(&lock, claim, program, &events) {
         Err(error) => {
             _ = lock.release();
             Err(Failure::Supervision(error))
         }
         Ok(Ending::Exited(status)) => {
-            if let Err(error) = lock.release() {
-                print_error(format_args!(
-                    "kv_client: note: the lock was left to expire: {}",
-                    with_hint(&error)
-                ));
-            }
-            Ok(status)
+            release(lock);
+            Ok(exit_as(status))
         }
-        Ok(Ending::Lost(why)) => {
+        Ok(Ending::Interrupted) => {
+            release(lock);
+            // A script that has called this process is in its group, and may have missed the signal.
+            _ = kill_current_process_group(Signal::INT);
+            pid_one::terminate(Signal::INT.as_raw())
+        }
+        Ok(Ending::Lost(why, ended)) => {
             // The cluster is probably unreachable, and the lease is about to expire anyway. So try
             // to release the lock, but do not let that delay the exit by a whole timeout.
             let (finished, released) = mpsc::channel();
             thread::spawn(move || finished.send(lock.release()));
             _ = released.recv_timeout(schedule::grace(claim.ttl));
-            Err(Failure::LockLost(why))
+            let outcome = match ended {
+                None => "and did not run the command",
+                Some(Ended::Already) => "and the command has exited meanwhile",
+                Some(Ended::BySignals) => "and ended the command",
+                Some(Ended::Late) => "and could not end the command, which has exited since",
+            };
+            Err(Failure::LockLost { outcome, why })
         }
     }
+}
+
+/// Returns `status`, unless it stands for SIGINT. This process then dies of that signal, because a
+/// shell goes on with its script after a child that has merely exited.
+fn exit_as(status: u8) -> u8 {
+    if status == group::status_for_signal(Signal::INT.as_raw()) {
+        pid_one::terminate(Signal::INT.as_raw());
+    }
+    status
 }
 
 /// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later
@@ -142,21 +174,32 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
 fn wait_in_queue(
     client: &Client,
     claim: Claim,
+    began: Instant,
     sender: Sender<Event>,
     events: &Receiver<Event>,
 ) -> Event {
+    let left = |limit: Duration| limit.saturating_sub(began.elapsed());
+    let deadline = claim.wait.map(left).map_or_else(Deadline::never, Deadline::after);
+    let mut outlasted = claim.timeout.filter(|_| claim.wait.is_none());
     let lease_id = Arc::new(OnceLock::new());
     let waiter = client.clone();
     let granted = Arc::clone(&lease_id);
     thread::spawn(move || {
         let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
-        let result = lease.and_then(|lease| {
-            waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never())
-        });
+        let result =
+            lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value, &deadline));
         _ = sender.send(result.map(Box::new).map_or_else(Event::Failed, Event::Acquired));
     });
     let event = loop {
-        match events.recv().expect("the caller keeps a sender") {
+        let Ok(event) = events.recv_timeout(outlasted.map_or(Duration::MAX, left)) else {
+            outlasted = None;
+            print_error(
+                "kv_client: note: still waiting for the lock; --timeout does not limit that, but \
+                 --wait does",
+            );
+            continue;
+        };
+        match event {
             event @ Event::Acquired(_) => return event,
             // This process can have children before it starts the command: it inherits them through
             // `exec`, or as PID 1.

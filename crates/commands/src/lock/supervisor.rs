@@ -6,13 +6,15 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use kvstore_client::Lock;
-use rustix::process::Signal;
+use rustix::process::{Signal, getpid, kill_process};
 
+use super::Claim;
 use super::Event;
-use super::group::Change;
+use super::group::{Change, status_for_signal};
+use super::job::Ended;
 use super::schedule::{Schedule, now};
-use super::terminal::Terminal;
-use super::watchdog::Watchdog;
+use super::terminal::{SUSPEND, Terminal};
+use super::watchdog::{Order, Watchdog};
 
 /// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -23,10 +25,13 @@ const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
 
 /// Why the job is no longer running.
 pub(super) enum Ending {
-    /// The command exited with this status while the lock was held.
+    /// The job ended with this status while the lock was held.
     Exited(u8),
-    /// The lock could not be relied on any longer, for this reason.
-    Lost(&'static str),
+    /// Ctrl-C has made the job fail.
+    Interrupted,
+    /// The lock could not be relied on any longer, for this reason. The job has then ended in this
+    /// way, unless it had not started.
+    Lost(&'static str, Option<Ended>),
 }
 
 /// The processes that belong to one run of a command.
@@ -34,70 +39,125 @@ pub(super) enum Ending {
 /// Invariant: the watchdog's schedule is never earlier than `schedule`. So if the watchdog has
 /// signalled the command, `schedule` has run out, and the command's exit is not mistaken for a
 /// normal one.
-///
-/// The fields are dropped in order: this process briefly joins the command's group to take back the
-/// terminal, and that group exists only as long as the watchdog.
 struct Supervisor<'a> {
     terminal: Terminal,
     watchdog: Watchdog,
     lock: &'a Lock,
-    ttl: Duration,
+    claim: &'a Claim,
     /// The lock's deadline from which `schedule` was computed, or `None` before the first check.
     deadline: Option<Instant>,
     schedule: Schedule,
+    /// The last signal that has asked the job to end.
+    interruption: Option<Signal>,
+    /// Whether Ctrl-C was typed.
+    has_ctrl_c: bool,
 }
 
-/// Runs `program` under `lock`. When this returns, even with an error, the whole job has exited.
+/// Runs `program` under `lock`. When this returns, even with an error, the job has ended.
 pub(super) fn run(
     lock: &Lock,
-    ttl: Duration,
+    claim: &Claim,
     program: &[OsString],
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
     let watchdog = Watchdog::start(program, lock.token())?;
     let terminal = Terminal::open(watchdog.group);
-    let Some(schedule) = Schedule::first(lock, ttl) else {
-        return Ok(Ending::Lost(loss_reason(lock)));
+    let Some(schedule) = Schedule::first(lock, claim.ttl) else {
+        return Ok(Ending::Lost(loss_reason(lock), None));
     };
-    let mut supervisor = Supervisor { terminal, watchdog, lock, ttl, deadline: None, schedule };
-    let ending = supervisor.supervise(events);
-    supervisor.end_job();
-    Ok(ending)
+    let mut supervisor = Supervisor {
+        terminal,
+        watchdog,
+        lock,
+        claim,
+        deadline: None,
+        schedule,
+        interruption: None,
+        has_ctrl_c: false,
+    };
+    Ok(supervisor.run(events))
 }
 
 impl Supervisor<'_> {
-    /// Starts the command, and returns when its main process has exited or the lock is in doubt.
-    fn supervise(&mut self, events: &Receiver<Event>) -> Ending {
+    fn run(&mut self, events: &Receiver<Event>) -> Ending {
+        let mut result = self.supervise_command(events);
+        if self.terminal.take_back() {
+            // A SIGINT that this process has forwarded has killed the witness too.
+            self.has_ctrl_c |= self.interruption.replace(Signal::INT) != Some(Signal::INT);
+        }
+        if result == Ok(0) && self.interruption.is_none() && !self.claim.is_election {
+            result = self.await_descendants(events);
+        }
+        let spares_daemons = result == Ok(0) && self.interruption.is_none();
+        let ended = self.watchdog.end_job(self.schedule.kill_time_from_now(), spares_daemons);
+        match result {
+            Err(why) => Ending::Lost(why, Some(ended)),
+            // A process that could not be signalled may have outlived the lock.
+            Ok(_) if ended == Ended::Late && self.lock.is_lost() => {
+                Ending::Lost(loss_reason(self.lock), Some(ended))
+            }
+            Ok(1..) if self.has_ctrl_c => Ending::Interrupted,
+            Ok(status) => Ending::Exited(status),
+        }
+    }
+
+    /// Starts the command, and returns its status when its main process has exited. Returns an error
+    /// with the reason once the lock is in doubt.
+    fn supervise_command(&mut self, events: &Receiver<Event>) -> Result<u8, &'static str> {
         let mut should_continue = true;
         loop {
             let change = self.watchdog.change();
             // Check the lock before acting on anything else, because this process may have been
             // stopped for a long time.
-            if let Err(why) = self.check_lock() {
-                return Ending::Lost(why);
-            }
+            self.check_lock()?;
             match change {
-                Some(Change::Exited(status)) => return Ending::Exited(status),
-                _ if should_continue => {
-                    self.terminal.continue_command();
-                    should_continue = false;
-                }
+                Some(Change::Exited(status)) => return Ok(status),
+                _ if should_continue => self.terminal.continue_command(),
                 Some(Change::Stopped(signal)) => {
                     should_continue = self.terminal.on_command_stopped(signal);
                     continue;
                 }
                 None => {}
             }
-            match events
-                .recv_timeout(CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now())))
-            {
-                Ok(Event::Signal(Signal::CONT)) => should_continue = true,
-                Ok(Event::Signal(signal)) if signal != Signal::CHILD => {
-                    self.watchdog.group.signal(signal);
-                }
+            should_continue = self.forward_signal(events) == Some(Signal::CONT);
+        }
+    }
+
+    /// Waits until only daemons are left of a command that has exited with 0, and returns the status
+    /// of the whole job. That is not 0 if a signal cuts its work short.
+    fn await_descendants(&mut self, events: &Receiver<Event>) -> Result<u8, &'static str> {
+        self.watchdog.send(Order::Await).map_err(|_| NO_WATCHDOG)?;
+        loop {
+            match self.forward_signal(events) {
+                Some(Signal::TSTP) => _ = kill_process(getpid(), SUSPEND),
+                Some(Signal::CONT) => self.terminal.continue_command(),
                 _ => {}
             }
+            if let Some(signal) = self.interruption {
+                return Ok(status_for_signal(signal.as_raw()));
+            }
+            self.watchdog.change();
+            self.check_lock()?;
+            if self.watchdog.has_only_daemons {
+                return Ok(0);
+            }
         }
+    }
+
+    /// Waits briefly for a signal, and returns it. Forwards it to the command's group, except for
+    /// SIGCHLD, and for SIGCONT, which must wait until the lock has been checked.
+    fn forward_signal(&mut self, events: &Receiver<Event>) -> Option<Signal> {
+        let timeout = CHECK_INTERVAL.min(self.schedule.terminate_at.saturating_sub(now()));
+        let Ok(Event::Signal(signal)) = events.recv_timeout(timeout) else { return None };
+        if !matches!(signal, Signal::CHILD | Signal::CONT) {
+            self.watchdog.group.signal(signal);
+        }
+        if matches!(signal, Signal::INT | Signal::QUIT | Signal::TERM) {
+            self.interruption = Some(signal);
+            self.has_ctrl_c |= signal == Signal::INT && self.terminal.is_in_foreground();
+            _ = self.watchdog.send(Order::NameDenied);
+        }
+        Some(signal)
     }
 
     /// Updates the schedule if the lock's deadline has moved. Returns an error with the reason if
@@ -107,8 +167,8 @@ impl Supervisor<'_> {
         let mut next = self.schedule;
         let mut sent = Ok(());
         if self.deadline.replace(deadline) != Some(deadline) && now() < self.schedule.terminate_at {
-            next = Schedule::before(deadline, self.ttl);
-            sent = self.watchdog.send(next.for_watchdog());
+            next = Schedule::before(deadline, self.claim.ttl);
+            sent = self.watchdog.send(Order::Follow(next.for_watchdog()));
         }
         // Compare with the old schedule after sending the new one, which may have reached the
         // watchdog too late.
@@ -123,18 +183,6 @@ impl Supervisor<'_> {
             return Err(NO_WATCHDOG);
         }
         Ok(())
-    }
-
-    /// Ends whatever is left of the job. This also applies after a normal exit, because a background
-    /// process of the command would otherwise go on without the lock.
-    fn end_job(mut self) {
-        let kill_at = self.schedule.kill_time_from_now();
-        // The watchdog need not repeat the SIGTERM, but must still send SIGKILL if this process is
-        // stopped.
-        _ = self.watchdog.send(Schedule { terminate_at: kill_at, kill_at });
-        self.watchdog.job().terminate(kill_at);
-        // The watchdog's SIGKILL must not hit this process while it is in the command's group.
-        self.watchdog.pause();
     }
 }
 

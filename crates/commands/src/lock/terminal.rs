@@ -3,9 +3,14 @@
 //! Only the terminal's foreground process group may read from it, and the command has a group of
 //! its own. So `kv_client` acts like a small shell: it moves the command to the foreground, stops
 //! when the command stops, and takes the terminal back at the end.
+//!
+//! Meanwhile Ctrl-C reaches only the command's group, and not a script that has called `kv_client`.
+//! A *witness* process in that group dies of it, so that `kv_client` can pass it on.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitCode, Stdio};
 
 use rustix::process::{
     Pid, Signal, getpgrp, getpid, kill_current_process_group, kill_process, setpgid,
@@ -13,18 +18,22 @@ use rustix::process::{
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::group::Group;
+use super::platform::this_program;
+
+/// The program name under which `kv_client` runs [`witness_main`].
+pub(super) const WITNESS_NAME: &str = "lock-witness";
 
 /// The signal with which `kv_client` suspends itself. SIGTSTP would run its handler. Unlike
 /// SIGSTOP, this signal is discarded if there is no shell that could continue the process.
 pub(super) const SUSPEND: Signal = Signal::TTIN;
 
-/// The controlling terminal of `kv_client`, if it has one. Dropping this takes the terminal back
-/// from the command, which works only while the command's process group exists.
+/// The controlling terminal of `kv_client`, if it has one.
 pub(super) struct Terminal {
     device: Option<File>,
     command: Group,
     /// Whether the command gets the terminal whenever `kv_client` is in the foreground.
     is_wanted: bool,
+    witness: Option<Child>,
 }
 
 impl Terminal {
@@ -32,12 +41,13 @@ impl Terminal {
         // In a pipeline or a script's background job, another process in the group of `kv_client`
         // may be using the terminal. The command then gets it only when it tries to use it.
         let is_wanted = io::stdin().is_terminal() && io::stdout().is_terminal();
-        Self { device: File::open("/dev/tty").ok(), command, is_wanted }
+        Self { device: File::open("/dev/tty").ok(), command, is_wanted, witness: None }
     }
 
     /// Continues the command, in the foreground if it wants the terminal and `kv_client` has it.
-    pub(super) fn continue_command(&self) {
+    pub(super) fn continue_command(&mut self) {
         if self.is_wanted && self.is_in_foreground() {
+            self.witness = self.witness.take().or_else(|| self.start_witness().ok());
             self.give_to(self.command.0);
         }
         self.command.signal(Signal::CONT);
@@ -62,11 +72,36 @@ impl Terminal {
         signal == Signal::TSTP
     }
 
+    fn start_witness(&self) -> io::Result<Child> {
+        let mut witness = Command::new(this_program()?);
+        witness.arg0(WITNESS_NAME).process_group(self.command.0.as_raw_pid());
+        witness.stdin(Stdio::piped()).spawn()
+    }
+
+    /// Takes the terminal from the command permanently. Returns whether Ctrl-C was typed while the
+    /// command had it. This works only while the command's process group exists.
+    pub(super) fn take_back(&mut self) -> bool {
+        self.is_wanted = false;
+        // A background process that changes the foreground group is stopped by SIGTTOU, and
+        // blocking that signal needs unsafe code. So join the foreground group for this one call. A
+        // session leader cannot join another group, but its terminal is released when it exits.
+        let original = getpgrp();
+        if self.foreground() == Some(self.command.0) && setpgid(None, Some(self.command.0)).is_ok()
+        {
+            self.give_to(original);
+            _ = setpgid(None, Some(original));
+        }
+        let Some(mut witness) = self.witness.take() else { return false };
+        // The wait closes the standard input of the witness, which then exits unless it is stopped.
+        _ = kill_process(Pid::from_child(&witness), Signal::CONT);
+        witness.wait().is_ok_and(|status| status.signal() == Some(Signal::INT.as_raw()))
+    }
+
     fn foreground(&self) -> Option<Pid> {
         tcgetpgrp(self.device.as_ref()?).ok()
     }
 
-    fn is_in_foreground(&self) -> bool {
+    pub(super) fn is_in_foreground(&self) -> bool {
         self.foreground().is_some_and(|group| group == getpgrp())
     }
 
@@ -77,18 +112,8 @@ impl Terminal {
     }
 }
 
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        if self.foreground() != Some(self.command.0) {
-            return;
-        }
-        // A background process that changes the foreground group is stopped by SIGTTOU, and
-        // blocking that signal needs unsafe code. So join the foreground group for this one call. A
-        // session leader cannot join another group, but its terminal is released when it exits.
-        let original = getpgrp();
-        if setpgid(None, Some(self.command.0)).is_ok() {
-            self.give_to(original);
-            _ = setpgid(None, Some(original));
-        }
-    }
+/// Runs the witness, which only waits for the end of its standard input.
+pub(super) fn witness_main() -> ExitCode {
+    _ = io::copy(&mut io::stdin(), &mut io::sink());
+    ExitCode::SUCCESS
 }

@@ -12,6 +12,7 @@ use super::{Output, fields, no_fields, put_bytes, scan_field, with_pair};
 impl Output {
     /// Prints which branch of a transaction ran, and then one line for each of its operations.
     pub(crate) fn txn(&mut self, reply: &Reply<TxnResult>) -> io::Result<()> {
+        self.note_repeat(reply);
         let TxnResult { succeeded, results, .. } = &reply.value;
         let summary = if *succeeded { "OK" } else { "mismatch: a condition does not hold" };
         if self.json {

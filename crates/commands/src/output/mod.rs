@@ -31,6 +31,8 @@ pub(crate) struct Output {
     json: bool,
     /// The advice to append to the error that no node is reachable.
     pub(crate) unreachable_hint: &'static str,
+    /// Whether the user has named the write, so that a cached result may be from an earlier command.
+    pub(crate) is_write_named: bool,
 }
 
 impl Output {
@@ -38,12 +40,23 @@ impl Output {
     /// backup is being written to standard output.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
-        Self { out: BufWriter::new(out), json, unreachable_hint: "" }
+        Self { out: BufWriter::new(out), json, unreachable_hint: "", is_write_named: false }
     }
 
     /// Flushes the buffered output.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+
+    /// Says on stderr if `reply` describes the past, because the command is a repeat.
+    fn note_repeat<T>(&self, reply: &Reply<T>) {
+        if reply.cached && self.is_write_named {
+            print_error(format_args!(
+                "kv_client: note: this write was already applied, and is not applied again; its \
+                 result is from revision {}",
+                reply.revision
+            ));
+        }
     }
 
     /// Prints a successful result. Text output is `words`; JSON output is the common fields of
@@ -54,6 +67,7 @@ impl Output {
         more: Value,
         words: impl Display,
     ) -> io::Result<()> {
+        self.note_repeat(reply);
         if !self.json {
             return writeln!(self.out, "{words}");
         }
@@ -88,6 +102,7 @@ impl Output {
 
     /// Reports that the key of a get or delete does not exist.
     pub(crate) fn not_found<T>(&mut self, reply: &Reply<T>) -> io::Result<()> {
+        self.note_repeat(reply);
         if self.json {
             self.object(no_fields(fields(reply), "not_found", "key not found"))
         } else {
@@ -104,6 +119,7 @@ impl Output {
         truncated: bool,
         reply: &Reply<T>,
     ) -> io::Result<()> {
+        self.note_repeat(reply);
         let shown = current.map_or("key not found".into(), |value| {
             format!("current value is {}", String::from_utf8_lossy(value))
         });
@@ -293,7 +309,7 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
             (4, if error.is_definite() { error.code() } else { "timed_out" })
         }
         Failure::LockHeld(_) => (1, "lock_held"),
-        Failure::LockLost(_) => (3, "lock_lost"),
+        Failure::LockLost { .. } => (3, "lock_lost"),
         Failure::Supervision(_) => (4, "process"),
         Failure::NoMajority { .. } => (4, "no_leader"),
         Failure::GoalNotReached(_) => (1, "timed_out"),

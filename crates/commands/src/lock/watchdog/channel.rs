@@ -8,18 +8,40 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{FdFlags, fcntl_setfd, retry_on_intr};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, getppid, kill_process};
 
 use crate::lock::group::{Change, Group};
+use crate::lock::job::Ended;
 use crate::lock::schedule::Schedule;
 
-const EXITED: u8 = 0;
-const STOPPED: u8 = 1;
+/// What `kv_client` asks of the watchdog.
+#[derive(Clone, Copy)]
+pub(in crate::lock) enum Order {
+    /// End the job at these times, unless another order comes first.
+    Follow(Schedule),
+    /// Name the processes that a signal, which was meant to end the job, may not reach.
+    NameDenied,
+    /// Report when only daemons are left of the job.
+    Await,
+    /// End the job now.
+    End { kill_at: Duration, spares_daemons: bool },
+}
+
+/// What the watchdog reports to `kv_client`.
+#[derive(Clone, Copy)]
+pub(in crate::lock) enum Report {
+    Changed(Change),
+    /// The response to [`Order::Await`].
+    OnlyDaemons,
+    /// The job has no process left. This is the last report.
+    Ended(Ended),
+}
 
 /// One end of a socket pair. The watchdog's end is its standard input. After the command, all
 /// messages are so small that a socket never splits them.
@@ -67,28 +89,61 @@ impl Channel {
         Ok(Group(id.ok_or(ErrorKind::InvalidData)?))
     }
 
-    pub(super) fn send_schedule(&self, schedule: Schedule) -> io::Result<()> {
-        let times = [schedule.terminate_at, schedule.kill_at].map(|at| at.as_nanos().to_ne_bytes());
-        (&self.0).write_all(times.as_flattened())
+    pub(super) fn send_order(&self, order: Order) -> io::Result<()> {
+        let words = match order {
+            Order::Follow(times) => [0, times.terminate_at.as_nanos(), times.kill_at.as_nanos()],
+            Order::NameDenied => [1, 0, 0],
+            Order::Await => [2, 0, 0],
+            Order::End { kill_at, spares_daemons } => {
+                [3, spares_daemons.into(), kill_at.as_nanos()]
+            }
+        };
+        (&self.0).write_all(words.map(u128::to_ne_bytes).as_flattened())
     }
 
-    pub(super) fn receive_schedule(&self) -> io::Result<Schedule> {
-        let time = || self.receive().map(u128::from_ne_bytes).map(Duration::from_nanos_u128);
-        Ok(Schedule { terminate_at: time()?, kill_at: time()? })
-    }
-
-    pub(super) fn send_change(&self, change: &Change) -> io::Result<()> {
-        (&self.0).write_all(&match change {
-            Change::Exited(status) => [EXITED, *status],
-            Change::Stopped(signal) => [STOPPED, signal.as_raw() as u8],
+    pub(super) fn receive_order(&self) -> io::Result<Order> {
+        let word = || self.receive().map(u128::from_ne_bytes);
+        let time = Duration::from_nanos_u128;
+        Ok(match [word()?, word()?, word()?] {
+            [0, first, last] => {
+                Order::Follow(Schedule { terminate_at: time(first), kill_at: time(last) })
+            }
+            [1, ..] => Order::NameDenied,
+            [2, ..] => Order::Await,
+            [_, spares, last] => Order::End { kill_at: time(last), spares_daemons: spares == 1 },
         })
     }
 
-    pub(super) fn receive_change(&self) -> Option<Change> {
-        match self.receive().ok()? {
-            [EXITED, status] => Some(Change::Exited(status)),
-            [_, signal] => Signal::from_named_raw(signal.into()).map(Change::Stopped),
-        }
+    /// Sends `report`, and announces it to the parent with SIGCHLD.
+    pub(super) fn send_report(&self, report: Report) -> io::Result<()> {
+        (&self.0).write_all(&match report {
+            Report::Changed(Change::Exited(status)) => [0, status],
+            Report::Changed(Change::Stopped(signal)) => [1, signal.as_raw() as u8],
+            Report::OnlyDaemons => [2, 0],
+            Report::Ended(Ended::Already) => [3, 0],
+            Report::Ended(Ended::BySignals) => [3, 1],
+            Report::Ended(Ended::Late) => [3, 2],
+        })?;
+        _ = getppid().map(|parent| kill_process(parent, Signal::CHILD));
+        Ok(())
+    }
+
+    pub(super) fn receive_report(&self) -> Option<Report> {
+        Some(match self.receive().ok()? {
+            [0, status] => Report::Changed(Change::Exited(status)),
+            [1, signal] => Report::Changed(Change::Stopped(Signal::from_named_raw(signal.into())?)),
+            [2, _] => Report::OnlyDaemons,
+            [_, 0] => Report::Ended(Ended::Already),
+            [_, 1] => Report::Ended(Ended::BySignals),
+            _ => Report::Ended(Ended::Late),
+        })
+    }
+
+    /// Waits up to `timeout` until a message has arrived or the channel is closed, and returns
+    /// whether that has happened.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        let timeout = Timespec::try_from(timeout).ok();
+        poll(&mut [PollFd::new(&self.0, PollFlags::IN)], timeout.as_ref()) == Ok(1)
     }
 
     fn receive<const BYTES: usize>(&self) -> io::Result<[u8; BYTES]> {

@@ -1,6 +1,6 @@
-//! The watchdog: the command's parent, which ends the job if `kv_client` is killed or stopped.
+//! The watchdog: the command's parent, which ends the job, even if `kv_client` is killed or stopped.
 //!
-//! `kv_client` sends a new [`Schedule`] over the [`channel`] after each renewal. If `kv_client` is
+//! `kv_client` sends a new schedule over the [`channel`] after each renewal. If `kv_client` is
 //! killed, the channel closes. If it is stopped, the last schedule runs out. In both cases the
 //! watchdog ends the job. This module is the side of `kv_client`, and [`process`] is the other.
 
@@ -13,20 +13,21 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use kvstore_core::types::Revision;
-use rustix::io::retry_on_intr;
-use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, wait, waitid,
-};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 
-use self::channel::Channel;
+pub(super) use self::channel::Order;
+use self::channel::{Channel, Report};
 pub(super) use self::process::main;
 use super::group::{Change, Group};
-use super::job::{Job, children};
+use super::job::{Ended, Job, children};
 use super::platform::{adopt_orphans, this_program};
-use super::schedule::Schedule;
+use super::schedule::now;
 
+/// How often `kv_client` checks on a watchdog that is ending the job.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The watchdog's program name. It does not contain `kv_client`, so that `pkill kv_client` spares
 /// the watchdog.
 pub(super) const NAME: &str = "lock-watchdog";
@@ -40,6 +41,10 @@ pub(super) struct Watchdog {
     pub(super) group: Group,
     /// The children that `kv_client` has inherited through `exec`, or as PID 1.
     inherited: Vec<Pid>,
+    /// Whether the watchdog has found only daemons, after [`Order::Await`].
+    pub(super) has_only_daemons: bool,
+    /// How the job has ended, once it has.
+    ended: Option<Ended>,
 }
 
 impl Watchdog {
@@ -62,44 +67,59 @@ impl Watchdog {
             channel.receive_group().map_err(|_| io::Error::other("the watchdog has exited"))?;
         // A watchdog that was stopped must not be able to block `kv_client`.
         channel.0.set_nonblocking(true)?;
-        Ok(Self { process, channel, group, inherited })
+        Ok(Self { process, channel, group, inherited, has_only_daemons: false, ended: None })
     }
 
-    /// Replaces the watchdog's schedule.
-    pub(super) fn send(&self, schedule: Schedule) -> io::Result<()> {
-        self.channel.send_schedule(schedule)
+    pub(super) fn send(&self, order: Order) -> io::Result<()> {
+        self.channel.send_order(order)
     }
 
-    /// Returns the latest change of the command's main process since the last call. The watchdog
-    /// announces each change with SIGCHLD.
-    pub(super) fn change(&self) -> Option<Change> {
-        std::iter::from_fn(|| self.channel.receive_change()).last()
+    /// Reads the watchdog's reports, each of which it announces with SIGCHLD. Returns the latest
+    /// change of the command's main process since the last call.
+    pub(super) fn change(&mut self) -> Option<Change> {
+        let mut latest = None;
+        while let Some(report) = self.channel.receive_report() {
+            match report {
+                Report::Changed(change) => latest = Some(change),
+                Report::OnlyDaemons => self.has_only_daemons = true,
+                Report::Ended(ended) => self.ended = Some(ended),
+            }
+        }
+        latest
     }
 
     pub(super) fn is_running(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None))
     }
 
-    /// Returns the job. If the watchdog has died, this process has adopted its children.
-    pub(super) fn job(&mut self) -> Job {
-        let ancestor = if self.is_running() { Pid::from_child(&self.process) } else { getpid() };
-        Job { group: self.group, ancestor, unrelated: self.inherited.clone() }
-    }
-
-    /// Stops the watchdog, so that it sends no further signal. Killing it could release the id of
-    /// the command's group.
-    pub(super) fn pause(&mut self) {
-        let id = Pid::from_child(&self.process);
-        if self.is_running() && kill_process(id, Signal::STOP).is_ok() {
-            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            _ = retry_on_intr(|| waitid(WaitId::Pid(id), options));
+    /// Ends the job, with SIGKILL at `kill_at`, and returns once no process is left.
+    pub(super) fn end_job(&mut self, kill_at: Duration, spares_daemons: bool) -> Ended {
+        let mut is_ordered = false;
+        loop {
+            self.change();
+            if let Some(ended) = self.ended {
+                return ended;
+            }
+            if !self.is_running() {
+                // This process has adopted the watchdog's children.
+                let mut job = Job::new(self.group, self.inherited.clone());
+                job.spares_daemons = spares_daemons;
+                return *self.ended.insert(job.terminate(kill_at));
+            }
+            is_ordered = is_ordered || self.send(Order::End { kill_at, spares_daemons }).is_ok();
+            // The watchdog may be stopped, or may not get the CPU in time.
+            _ = kill_process(Pid::from_child(&self.process), Signal::CONT);
+            if kill_at <= now() {
+                self.group.signal(Signal::KILL);
+            }
+            self.channel.wait(CHECK_INTERVAL);
         }
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.job().kill();
+        self.end_job(Duration::ZERO, false);
         _ = self.process.kill();
         _ = self.process.wait();
         // Reap the adopted zombies, because the first process of a container may never do so.

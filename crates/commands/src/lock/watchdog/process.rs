@@ -8,20 +8,24 @@ use std::{fs, io, thread};
 
 use kvstore_cli::print_error;
 use kvstore_client::unstable::SUSPEND_CHECK_INTERVAL;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, retry_on_intr};
-use rustix::process::{Signal, WaitId, WaitIdOptions, getpid, getppid, kill_process, waitid};
+use rustix::io::retry_on_intr;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use super::NAME;
-use super::channel::Channel;
+use super::channel::{Channel, Order, Report};
 use crate::lock::group::{Change, Leader};
-use crate::lock::job::{Job, children};
+use crate::lock::job::{Ended, Job, children, note};
 use crate::lock::platform::adopt_orphans;
 use crate::lock::schedule::{Schedule, now};
 
 /// The minimum time between two searches for orphans to reap. Each reads the whole process table.
 const REAP_INTERVAL: Duration = Duration::from_millis(25);
+/// How long the descendants of a command may outlive it before they are named. From then on, it is
+/// also the time between two searches for orphans.
+const NAME_AFTER: Duration = Duration::from_secs(1);
+/// The most processes that are named in one line.
+const MAX_NAMED: usize = 5;
 
 /// Runs the watchdog.
 pub(in crate::lock) fn main() -> ExitCode {
@@ -46,53 +50,101 @@ fn run() -> io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         _ = signal_hook::flag::register(signal, Arc::default());
     }
-    let job = Job { group: leader.group(), ancestor: getpid(), unrelated: Vec::new() };
+    let mut job = Job::new(leader.group(), Vec::new());
     channel.send_group(job.group)?;
     let reports = Arc::clone(&channel);
     thread::Builder::new().spawn(move || follow_children(&leader, &reports))?;
-    let mut schedule = None;
-    while let Some(next) = receive(&channel, schedule) {
-        schedule = Some(next);
-    }
-    job.terminate(schedule.map_or(Duration::ZERO, Schedule::kill_time_from_now));
+    _ = channel.send_report(Report::Ended(obey(&channel, &mut job)));
     // Keep the id of the command's group reserved for as long as `kv_client` may signal it.
-    while channel.receive_schedule().is_ok() {}
+    while channel.receive_order().is_ok() {}
     Ok(())
 }
 
-/// Reports the changes of the command's main process, and reaps the adopted orphans, until the main
-/// process has exited.
-fn follow_children(leader: &Leader, channel: &Channel) -> io::Result<()> {
-    let changes = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
+/// Carries out the orders of `kv_client` until the job has ended. Ends the job if the schedule runs
+/// out, or if the channel is closed.
+fn obey(channel: &Channel, job: &mut Job) -> Ended {
+    let mut schedule: Option<Schedule> = None;
+    let mut awaited: Option<Awaited> = None;
     loop {
-        retry_on_intr(|| waitid(WaitId::All, changes | WaitIdOptions::NOWAIT))?;
-        if let Some(change) = leader.change()? {
-            channel.send_change(&change)?;
-            _ = getppid().map(|parent| kill_process(parent, Signal::CHILD));
-            if matches!(change, Change::Exited(_)) {
-                return Ok(());
+        let terminate_at = schedule.map_or(Duration::MAX, |schedule| schedule.terminate_at);
+        // A search that is cut short finds nothing, although the job may still be running.
+        if awaited.take_if(|it| it.is_over(job, terminate_at) && now() < terminate_at).is_some() {
+            _ = channel.send_report(Report::OnlyDaemons);
+        }
+        let timeout = awaited.as_ref().map_or(Duration::MAX, Awaited::next_check);
+        let left = terminate_at.saturating_sub(now());
+        match channel
+            .wait(left.min(timeout).min(SUSPEND_CHECK_INTERVAL))
+            .then(|| channel.receive_order())
+        {
+            None if !left.is_zero() => {}
+            None | Some(Err(_)) => {
+                return job.terminate(schedule.map_or_default(Schedule::kill_time_from_now));
             }
-        } else {
-            // Name each orphan, because waiting for any child could reap the main process.
-            for orphan in children().into_iter().filter(|child| *child != leader.group().0) {
-                _ = waitid(WaitId::Pid(orphan), changes | WaitIdOptions::NOHANG);
+            Some(Ok(Order::Follow(next))) => schedule = Some(next),
+            Some(Ok(Order::NameDenied)) => _ = job.signal(&[], terminate_at),
+            Some(Ok(Order::Await)) => awaited = Some(Awaited { since: now(), is_named: false }),
+            Some(Ok(Order::End { kill_at, spares_daemons })) => {
+                job.spares_daemons = spares_daemons;
+                return job.terminate(kill_at);
             }
-            thread::sleep(REAP_INTERVAL);
         }
     }
 }
 
-/// Waits for the next schedule. Returns `None` if the `current` one runs out first, or if the
-/// channel is closed.
-fn receive(channel: &Channel, current: Option<Schedule>) -> Option<Schedule> {
-    loop {
-        let left = current.map_or(Duration::MAX, |it| it.terminate_at.saturating_sub(now()));
-        let timeout = Timespec::try_from(left.min(SUSPEND_CHECK_INTERVAL)).ok()?;
-        match poll(&mut [PollFd::new(&channel.0, PollFlags::IN)], Some(&timeout)) {
-            Ok(0) if left.is_zero() => return None,
-            Ok(0) | Err(Errno::INTR) => {}
-            Ok(_) => return channel.receive_schedule().ok(),
-            Err(_) => return None,
+/// The wait for the descendants of a command that has exited.
+struct Awaited {
+    since: Duration,
+    is_named: bool,
+}
+
+impl Awaited {
+    /// Returns whether only daemons are left of `job`. Names the other processes once.
+    fn is_over(&mut self, job: &mut Job, deadline: Duration) -> bool {
+        let Some(running) = job.in_session(deadline) else { return true };
+        if !self.is_named && now() >= self.since + NAME_AFTER {
+            self.is_named = true;
+            let names = Vec::from_iter(running.iter().take(MAX_NAMED).map(ToString::to_string));
+            let more = if running.len() > MAX_NAMED { ", ..." } else { "" };
+            note(format!(
+                "kv_client: the command has exited, but the lock stays held until its processes \
+                 have too: {}{more}. To leave a daemon running, start it with `setsid -f`",
+                names.join(", ")
+            ));
         }
+        false
+    }
+
+    /// Returns the time until the next search, which grows so that a long wait costs little.
+    fn next_check(&self) -> Duration {
+        Duration::from_millis(1) + now().saturating_sub(self.since) / 8
+    }
+}
+
+/// Reports the changes of the command's main process, and reaps the adopted orphans.
+fn follow_children(leader: &Leader, channel: &Channel) -> io::Result<()> {
+    let changes = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
+    let reap_and_sleep = |interval| {
+        // Name each orphan, because waiting for any child could reap the main process.
+        for orphan in children().into_iter().filter(|child| *child != leader.group().0) {
+            _ = waitid(WaitId::Pid(orphan), changes | WaitIdOptions::NOHANG);
+        }
+        thread::sleep(interval);
+    };
+    loop {
+        retry_on_intr(|| waitid(WaitId::All, changes | WaitIdOptions::NOWAIT))?;
+        let Some(change) = leader.change()? else {
+            reap_and_sleep(REAP_INTERVAL);
+            continue;
+        };
+        channel.send_report(Report::Changed(change))?;
+        if let Change::Exited(_) = change {
+            break;
+        }
+    }
+    // The main process is a zombie now, so a wait for any child would not block.
+    thread::sleep(NAME_AFTER);
+    loop {
+        reap_and_sleep(NAME_AFTER);
     }
 }
