@@ -37,8 +37,8 @@ pub struct Flags {
     endpoints: Vec<String>,
     #[command(flatten, next_help_heading = "Connecting to the nodes")]
     dial: DialFlags,
-    /// The address on which to serve etcd's clients. Without this option, TLS or authentication,
-    /// only this Unix account and root are served [default: 127.0.0.1:2379]
+    /// The address on which to serve etcd's clients. Without TLS, authentication or --insecure, only
+    /// this Unix account and root are served [default: 127.0.0.1:2379]
     #[arg(long, value_name = "[HOST:]PORT", help_heading = "Serving clients")]
     listen: Option<String>,
     #[command(flatten, next_help_heading = "TLS for clients")]
@@ -158,7 +158,7 @@ impl Flags {
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
         let address = ListenAddress::Tcp(listen);
-        let is_private = self.listen.is_none() && !serves_tls && !self.insecure;
+        let is_private = !serves_tls && !self.insecure;
         let listen = Endpoint {
             address,
             kind: ListenerKind::Main,

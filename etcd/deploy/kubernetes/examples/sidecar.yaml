@@ -43,8 +43,9 @@ spec:
             - { name: KVSTORE_GATEWAY_CACERT, value: /etc/kvstore/tls/ca.crt }
             - { name: KVSTORE_GATEWAY_CERT, value: /etc/kvstore/tls/tls.crt }
             - { name: KVSTORE_GATEWAY_KEY, value: /etc/kvstore/tls/tls.key }
-            - name: KVSTORE_GATEWAY_LISTEN
-              value: 127.0.0.1:2379
+            # Serves 127.0.0.1:2379 to every container of the pod, whichever account it runs under.
+            - name: KVSTORE_GATEWAY_INSECURE
+              value: "true"
             # The kubelet and Prometheus cannot reach loopback. This listener gives no access to keys.
             - name: KVSTORE_GATEWAY_HTTP
               value: 0.0.0.0:2381

@@ -231,7 +231,7 @@ fn certificate_does_not_let_another_account_use_an_invitation() -> Result<()> {
 }
 
 #[test]
-fn gateway_is_private_unless_it_is_given_an_address_or_is_insecure() -> Result<()> {
+fn gateway_is_private_unless_it_is_insecure() -> Result<()> {
     let machine = Machine::new(&["kvstore", "kv_gateway"])?;
     let _node = machine.start(OWNER, NODE, "listening")?;
     for options in ["", "--listen 2379", "--insecure"] {
@@ -240,11 +240,11 @@ fn gateway_is_private_unless_it_is_given_an_address_or_is_insecure() -> Result<(
         eventually("the gateway is ready", || is_ready().then_some(()))?;
         assert_ok(machine.curl(OWNER, 2379, PUT));
         assert_ok(machine.curl(OTHER, 2379, "/metrics"));
-        if options.is_empty() {
+        if options == "--insecure" {
+            assert_ok(machine.curl(OTHER, 2379, PUT));
+        } else {
             assert_rejected(machine.curl(OTHER, 2379, PUT));
             gateway.prints("--insecure")?;
-        } else {
-            assert_ok(machine.curl(OTHER, 2379, PUT));
         }
     }
     Ok(())
@@ -258,10 +258,13 @@ fn gateway_does_not_lend_its_certificate_to_another_account() -> Result<()> {
     let node = format!("{NODE} {}", listen_options(&certificates, "node-1").join(" "));
     let _node = machine.start(ROOT, &node, "listening")?;
     let tls = dial_options(&certificates, "root").join(" ");
-    let _gateway = machine.spawn(ROOT, &format!("./kv_gateway --port 19001 {tls}"))?;
-    let is_served = || machine.curl(ROOT, 2379, PUT).is_ok_and(|it| it.ends_with("200"));
-    eventually("the gateway serves", || is_served().then_some(()))?;
-    assert_rejected(machine.curl(OTHER, 2379, PUT));
+    for (port, options) in [(2379, ""), (23790, "--listen 23790")] {
+        let _gateway =
+            machine.spawn(ROOT, &format!("./kv_gateway --port 19001 {tls} {options}"))?;
+        let is_served = || machine.curl(ROOT, port, PUT).is_ok_and(|it| it.ends_with("200"));
+        eventually("the gateway serves", || is_served().then_some(()))?;
+        assert_rejected(machine.curl(OTHER, port, PUT));
+    }
     Ok(())
 }
 
