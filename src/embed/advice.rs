@@ -24,11 +24,10 @@ pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
         (_, Some(StartError::PortTaken { address }), ..) => {
             format!("port taken: another listener has {address}; stop it, or choose another port")
         }
-        (_, _, Some(RunError::NoRoot), _) => {
-            "this node has a root password, but authentication is \
-             off, and the cluster has had users but has no root. To add root and turn \
-             authentication on, start once `with_root_password_reset`. To serve without \
-             authentication, remove the root password"
+        (_, _, Some(RunError::AuthenticationOff), _) => {
+            "this node has a root password, but authentication is off in a cluster that has had \
+             users. To set that password and turn authentication on, start once \
+             `with_root_password_reset`. To serve without authentication, remove the root password"
                 .to_owned()
         }
         (.., Some(SourceError::NeedsConsent(loss))) => {

@@ -41,7 +41,7 @@ pub enum NodeErrorKind {
     Removed,
     /// The cluster needs a newer release, has lost committed writes that this node has, or has
     /// another node that runs on a clone of this data directory. Or the node has a root password,
-    /// but the cluster has other users and authentication off.
+    /// but authentication is off in a cluster that has had users.
     Unfit,
     /// The process is out of file descriptors, threads or memory.
     OutOfResources,
@@ -146,7 +146,7 @@ impl From<RunError> for NodeError {
     fn from(error: RunError) -> Self {
         let kind = match &error {
             RunError::Write(_) => NodeErrorKind::Storage,
-            RunError::Unfit(_) | RunError::NoRoot | RunError::Displaced { .. } => {
+            RunError::Unfit(_) | RunError::AuthenticationOff | RunError::Displaced { .. } => {
                 NodeErrorKind::Unfit
             }
             RunError::Panic(_) => NodeErrorKind::Panicked,

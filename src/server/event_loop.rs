@@ -143,8 +143,8 @@ impl Server {
             Ending::Removed
         } else if let Some(hint) = self.node.take_unfit() {
             return Err(RunError::Unfit(hint));
-        } else if self.node.replica.authorizer().is_root_missing() {
-            return Err(RunError::NoRoot);
+        } else if self.node.replica.authorizer().is_root_password_futile() {
+            return Err(RunError::AuthenticationOff);
         } else if let Some((_, error)) =
             self.displacement().filter(|_| self.node.bus.handle.is_none())
         {

@@ -48,8 +48,8 @@ impl Authorizer<'_> {
     }
 
     /// Returns whether the node must exit, because its root password cannot turn authentication on.
-    pub(crate) fn is_root_missing(&self) -> bool {
-        self.authentication.upkeep.is_root_missing
+    pub(crate) fn is_root_password_futile(&self) -> bool {
+        self.authentication.upkeep.is_root_password_futile
     }
 
     /// Returns whether this node may have committed entries in its log without knowing it.

@@ -107,9 +107,9 @@ impl Authentication {
 #[derive(Default)]
 pub(super) struct UserUpkeep {
     options: UserOptions,
-    /// Whether the cluster has had users, but has no `root` and has authentication off. The root
-    /// password then stays in `options`, so that the node serves no data until it has exited.
-    pub(super) is_root_missing: bool,
+    /// Whether the cluster has had users, but has authentication off. The root password then stays
+    /// in `options`, so that the node serves no data until it has exited.
+    pub(super) is_root_password_futile: bool,
     /// The tokens that were used since the last report.
     used: BTreeSet<TokenId>,
     next_report: Instant,
@@ -171,7 +171,7 @@ impl UserUpkeep {
             .options
             .root_hash
             .clone()
-            .filter(|_| !self.is_root_missing)
+            .filter(|_| !self.is_root_password_futile)
             .map(|hash| UserCommand::SetRoot { hash, revision: users.revision() });
         self.next_report =
             now + if set_root.is_some() { RETRY_PAUSE } else { self.report_period() };
@@ -196,16 +196,10 @@ impl UserUpkeep {
             log::info!("the root password is set, and authentication is on");
         } else if self.options.resets_root || users.revision() <= 1 {
             return;
-        } else if !users.is_enabled() && !users.exists(ROOT) {
-            // Setting the password would turn authentication on, and lock out running clients.
-            self.is_root_missing = true;
-            return;
         } else if !users.is_enabled() {
-            log::warn!(
-                "authentication is off, and the root password applies only to a cluster that has \
-                 never had users. To turn it on, start once with --reset-root-password \
-                 (`with_root_password_reset` if embedded)"
-            );
+            // Setting the password would turn authentication on, and lock out running clients.
+            self.is_root_password_futile = true;
+            return;
         }
         self.options.root_hash = None;
     }

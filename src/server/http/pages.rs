@@ -175,7 +175,7 @@ pub(crate) fn not_ready_reason(replica: &Replica, now: Instant) -> Option<&'stat
     let raft = replica.raft();
     if let Some(reason) = replica.reports().restart_reason(now) {
         Some(reason)
-    } else if replica.exit_at().is_some() || replica.authorizer().is_root_missing() {
+    } else if replica.exit_at().is_some() || replica.authorizer().is_root_password_futile() {
         Some("leaving")
     } else if replica.has_lost_directory() {
         Some("data directory lost")

@@ -142,13 +142,13 @@ pub enum RunError {
     /// duplicate of this node's data directory.
     #[error("{0}")]
     Unfit(String),
-    /// The node has a root password, which would lock out the clients of the cluster's other users.
+    /// The node has a root password, but setting it would lock out the clients that run without one.
     #[error(
-        "this node has a root password, but authentication is off, and the cluster has had users \
-         but has no root. To add root and turn authentication on, start once with \
-         --reset-root-password. To serve without authentication, remove the root password"
+        "this node has a root password, but authentication is off in a cluster that has had users. \
+         To set that password and turn authentication on, start once with --reset-root-password. \
+         To serve without authentication, remove the root password"
     )]
-    NoRoot,
+    AuthenticationOff,
     /// The cluster has lost committed entries that this node has, and has run on without them.
     #[error(
         "this node has committed writes that the cluster of node {other} lacks, because a member \

@@ -457,7 +457,29 @@ fn node_with_a_root_password_exits_if_its_open_cluster_has_users_but_no_root() -
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     call(&cluster, 0, Requester::default(), RequestBody::Write(write))?;
     kill(&mut cluster, 0)?;
-    let ended = run(with_root_password(&cluster, 0, ROOT_PASSWORD)?, b"")?;
+    check_exit_for_the_root_password(&cluster)
+}
+
+#[test]
+fn node_with_a_root_password_does_not_restart_once_authentication_is_turned_off() -> Result<()> {
+    let mut cluster = closed(1)?;
+    change_users(&cluster, 0, UserChange::Disable)?;
+    cluster.client()?.put("a", "1")?;
+    kill(&mut cluster, 0)?;
+    check_exit_for_the_root_password(&cluster)?;
+
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    cluster.client()?.get("a")?;
+    reset_root_password(&mut cluster, 0, "new")?;
+    client_as(&cluster, ROOT, "new")?.get("a")?;
+    assert_eq!(cluster.client()?.get("a").err(), Some(failure(AuthError::NoUser)));
+    Ok(())
+}
+
+/// Checks that the only node exits if it starts with a root password, and names both remedies.
+fn check_exit_for_the_root_password(cluster: &Cluster) -> Result<()> {
+    let ended = run(with_root_password(cluster, 0, ROOT_PASSWORD)?, b"")?;
     let names_both =
         ["--reset-root-password", "remove the root password"].map(|it| ended.stderr.contains(it));
     ensure!(ended.status == 1 && names_both == [true; 2], "{ended:?}");
