@@ -3,7 +3,7 @@
 //!
 //! The proxy connects to the nodes with the user's certificate. It builds every request itself, and
 //! only for `/` and `/events`, so keys and values cannot be read through it. It serves only the
-//! user's Unix account and root.
+//! user's Unix account and root, unless it is started with `--insecure`.
 //!
 //! A browser opens at most six connections per port, and the page keeps one event stream open for
 //! each node. So the proxy redirects each node's event stream to a separate port.
@@ -44,6 +44,8 @@ struct ViewProxy {
     /// The HTTP origin at which the proxy serves the live view page. Browsers let no other origin
     /// read the event streams.
     origin: String,
+    /// Is `None` if every Unix account is served.
+    owners: Option<OwnerCheck>,
     /// The local address that serves each node's event stream.
     streams: Mutex<HashMap<String, SocketAddr>>,
 }
@@ -53,6 +55,7 @@ pub(crate) fn open(
     credential: Option<Credential>,
     nodes: Vec<String>,
     user: Option<(String, Secret)>,
+    insecure: bool,
 ) -> Result<!, Failure> {
     let Some(credential) = credential else {
         let plain =
@@ -61,11 +64,14 @@ pub(crate) fn open(
     };
     let listen_error = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
     let (listener, address) = listen().map_err(listen_error)?;
+    let owners =
+        if insecure { None } else { OwnerCheck::for_listener(&listener).map_err(listen_error)? };
     let origin = format!("http://{address}");
     let login = user.map(|(name, password)| {
         format!("Basic {}", STANDARD.encode([name.as_bytes(), password.expose()].join(&b':')))
     });
-    let proxy = Arc::new(ViewProxy { credential, login, nodes, origin, streams: Mutex::default() });
+    let proxy =
+        Arc::new(ViewProxy { credential, login, nodes, origin, owners, streams: Mutex::default() });
     if proxy.is_login_rejected() {
         return Err(Error::Store(StoreError::Auth(AuthError::WrongPassword)).into());
     }
@@ -99,10 +105,9 @@ impl ViewProxy {
         listener: &TcpListener,
         node: Option<String>,
     ) -> io::Result<!> {
-        let owners = OwnerCheck::for_listener(listener)?;
         loop {
             let (mut browser, _) = listener.accept()?;
-            let foreign = owners.as_ref().and_then(|owners| owners.foreign_owner(&browser));
+            let foreign = self.owners.as_ref().and_then(|owners| owners.foreign_owner(&browser));
             let proxy = Arc::clone(&self);
             let node = node.clone();
             // Errors are ignored, because a browser may disconnect at any time.
@@ -123,7 +128,7 @@ impl ViewProxy {
             Err(rejection) => return respond(browser, &rejection, &[]),
         };
         if let Some(owner) = foreign {
-            let why = owner.rejection("Run `kv_client view` under the browser's account");
+            let why = owner.rejection("start `kv_client view` with --insecure");
             return respond(browser, &Response::line(403, &why), &[]);
         }
         match (node, request.node) {

@@ -30,6 +30,7 @@
 
 mod in_process;
 mod names;
+mod netlink;
 mod owner;
 mod stream;
 mod tcp;

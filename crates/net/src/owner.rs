@@ -1,35 +1,21 @@
 //! Finds out which Unix account owns the other end of a connection on loopback.
 //!
 //! Every process of a machine can connect to a loopback address, and TCP carries no credentials.
-//! But both ends are sockets of one kernel, and Linux describes any socket on request: see
-//! `sock_diag(7)`. A request for one pair of addresses is a lookup in a hash table, which the kernel
-//! completes before the request's `send` returns.
+//! But both ends are sockets of one kernel, and Linux describes any socket whose addresses it is
+//! given. Those of the other end mirror this end's, unless a NAT rule has rewritten them.
 
-use std::io::{self, ErrorKind, Read};
-use std::net::{IpAddr, SocketAddr};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 use std::{fmt, fs};
 
 use rustix::process::geteuid;
-use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
+use socket2::{SockAddr, SockRef, Socket};
 
 use crate::is_exhausted;
+use crate::netlink::{Addresses, Description, NETLINK_NETFILTER, NETLINK_SOCK_DIAG, Netlink};
 
-// These numbers are part of Linux's ABI, and are the same on all architectures.
-const AF_INET: u8 = 2;
-const AF_INET6: u8 = 10;
-const AF_NETLINK: i32 = 16;
-const NETLINK_SOCK_DIAG: i32 = 4;
-const NLM_F_REQUEST: u16 = 1;
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const IPPROTO_TCP: u8 = 6;
-const TCP_LISTEN: u8 = 10;
-const LOOPBACK_INTERFACE: u32 = 1;
-/// The size of an `nlmsghdr` and an `inet_diag_req_v2`.
-const REQUEST_BYTES: u32 = 72;
-/// The size of an `nlmsghdr` and an `inet_diag_msg`. The attributes that follow are not read.
-const RESPONSE_BYTES: usize = 88;
 /// The default of the id that Linux reports in place of one that a user namespace does not map.
 const DEFAULT_OVERFLOW_UID: u32 = 65_534;
 
@@ -38,8 +24,10 @@ const DEFAULT_OVERFLOW_UID: u32 = 65_534;
 pub enum ForeignOwner {
     /// It belongs to the account with this id.
     Account(u32),
-    /// It has the id that stands for every account which this user namespace does not map.
-    Unmapped,
+    /// It has this id, which also stands for every account that the user namespace does not map.
+    Ambiguous(u32),
+    /// It cannot be found, because a NAT rule has rewritten the connection's addresses.
+    Translated,
     /// It is closed, and so has no owner.
     Closed,
     /// The lookup has failed.
@@ -47,10 +35,19 @@ pub enum ForeignOwner {
 }
 
 impl ForeignOwner {
-    /// Returns the message that rejects the connection. `remedy` says how else the operator can
-    /// allow it.
-    pub fn rejection(self, remedy: &str) -> String {
-        format!("{self}, but only the server's account and root are allowed on loopback. {remedy}")
+    /// Returns the message that rejects the connection, and says how to remove the cause.
+    /// `alternative` is a clause that says how the operator can allow the connection regardless.
+    pub fn rejection(self, alternative: &str) -> String {
+        let remedy = match self {
+            Self::Account(_) => "Run both programs under one account",
+            Self::Ambiguous(_) => "Run both programs under one account with another uid",
+            Self::Translated => "Exempt loopback from that rule",
+            Self::Closed | Self::Unknown(_) => "Connect again",
+        };
+        format!(
+            "{self}, but only the server's account and root are allowed on loopback. {remedy}, or \
+             {alternative}"
+        )
     }
 }
 
@@ -60,9 +57,15 @@ impl fmt::Display for ForeignOwner {
             Self::Account(uid) => {
                 write!(out, "the connection is another Unix account's (uid {uid})")
             }
-            Self::Unmapped => {
-                write!(out, "the connection's Unix account may be outside the user namespace")
-            }
+            Self::Ambiguous(uid) => write!(
+                out,
+                "the connection has uid {uid}, which this user namespace also reports for every \
+                 Unix account outside it"
+            ),
+            Self::Translated => write!(
+                out,
+                "a NAT rule, such as masquerade or redirect, hides the connection's Unix account"
+            ),
             Self::Closed => write!(out, "the connection is closed, and has no Unix account"),
             Self::Unknown(error) => {
                 write!(out, "the connection's Unix account is unknown ({error})")
@@ -71,22 +74,16 @@ impl fmt::Display for ForeignOwner {
     }
 }
 
-/// Compares the owners of connections with this process's account.
+/// Compares the owners of connections with this process's account. Its netlink sockets stay open, so
+/// that a lookup needs no free file descriptor.
 #[derive(Debug)]
 pub struct OwnerCheck {
-    /// The netlink socket. It stays open, so that a lookup needs no free file descriptor.
-    kernel: Mutex<Socket>,
+    sockets: Netlink,
+    /// Is `None` if the kernel has no netfilter.
+    conntrack: Option<Netlink>,
     local_uid: u32,
     /// The id that stands for unmapped accounts, or `None` if the user namespace maps all of them.
     overflow_uid: Option<u32>,
-}
-
-/// What the kernel reports about a socket.
-struct Description {
-    state: u8,
-    uid: u32,
-    /// Is 0 if no process has the socket open. `uid` may then be 0 too, which does not mean root.
-    inode: u32,
 }
 
 impl OwnerCheck {
@@ -102,9 +99,9 @@ impl OwnerCheck {
         if !address.ip().is_loopback() {
             return Ok(None);
         }
-        // Look up the listener itself, because a sandbox may allow the socket but not the request.
-        let probe =
-            |check: Self| check.look_up(address, SocketAddr::new(address.ip(), 0)).map(|_| check);
+        // Look up the listener itself, because a kernel may offer the socket but not the request.
+        let unconnected = [address, SocketAddr::new(address.ip(), 0)];
+        let probe = |check: Self| check.sockets.describe(unconnected).map(|_| check);
         match Self::open().and_then(probe) {
             Ok(check) => Ok(Some(check)),
             Err(error) if is_exhausted(&error) => Err(error),
@@ -121,83 +118,67 @@ impl OwnerCheck {
     }
 
     fn open() -> io::Result<Self> {
-        if !cfg!(target_os = "linux") {
-            return Err(ErrorKind::Unsupported.into());
-        }
-        let protocol = Protocol::from(NETLINK_SOCK_DIAG);
-        let kernel = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(protocol))?;
-        kernel.set_nonblocking(true)?;
+        let sockets = Netlink::open(NETLINK_SOCK_DIAG)?;
+        let conntrack = match Netlink::open(NETLINK_NETFILTER) {
+            Err(error) if is_exhausted(&error) => return Err(error),
+            result => result.ok(),
+        };
         let local_uid = geteuid().as_raw();
-        Ok(Self { kernel: Mutex::new(kernel), local_uid, overflow_uid: overflow_uid()? })
+        Ok(Self { sockets, conntrack, local_uid, overflow_uid: overflow_uid()? })
     }
 
     /// Returns the owner of the other end of a TCP `connection`, unless that is this process's
     /// account or root. The other end of a dialled connection has an owner only once it is accepted.
     pub fn foreign_owner(&self, connection: &impl AsFd) -> Option<ForeignOwner> {
         let socket = SockRef::from(connection);
-        let found = canonical(socket.peer_addr())
-            .and_then(|remote| self.look_up(remote, canonical(socket.local_addr())?));
-        match found {
-            // If no connection has the addresses, Linux describes a listener at the first of them.
-            Ok(Description { state: TCP_LISTEN, .. }) => {
-                Some(ForeignOwner::Unknown(ErrorKind::NotFound))
-            }
-            Ok(Description { inode: 0, .. }) => Some(ForeignOwner::Closed),
-            Ok(Description { uid, .. }) => self.judge(uid),
+        match self.other_end(&socket).and_then(|addresses| self.sockets.describe(addresses)) {
+            Ok(Description { is_listener: false, inode: 0, .. }) => Some(ForeignOwner::Closed),
+            Ok(Description { is_listener: false, uid, .. }) => self.judge(uid),
             // A connection that has been reset has no remote address.
-            Err(_) if socket.peer_addr().is_err() => Some(ForeignOwner::Closed),
-            Err(error) => Some(ForeignOwner::Unknown(error.kind())),
+            _ if socket.peer_addr().is_err() => Some(ForeignOwner::Closed),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Some(ForeignOwner::Unknown(error.kind()))
+            }
+            // The connection is open, so its other end exists, but under other addresses.
+            _ => Some(ForeignOwner::Translated),
+        }
+    }
+
+    /// Returns the addresses of the socket at the other end of `socket`. Fails with `NotFound` if
+    /// the connection was redirected, and this process may not ask from where.
+    fn other_end(&self, socket: &Socket) -> io::Result<Addresses> {
+        let (local, remote) = (canonical(socket.local_addr())?, canonical(socket.peer_addr())?);
+        // NAT applies only to tracked connections. Asking conntrack about any other could make the
+        // kernel load that module.
+        let Ok(dialled) = canonical(original_destination(socket, local.is_ipv4())) else {
+            return Ok([remote, local]);
+        };
+        match self.conntrack.as_ref().map(|conntrack| conntrack.other_end([local, remote])) {
+            Some(Ok(addresses)) => Ok(addresses),
+            _ if dialled == local || dialled == remote => Ok([remote, local]),
+            // `[remote, dialled]` would be a guess. A redirect also changes the source port if that
+            // is taken, so those addresses may belong to the socket of another account.
+            _ => Err(ErrorKind::NotFound.into()),
         }
     }
 
     fn judge(&self, uid: u32) -> Option<ForeignOwner> {
         if Some(uid) == self.overflow_uid {
-            return Some(ForeignOwner::Unmapped);
+            return Some(ForeignOwner::Ambiguous(uid));
         }
         (uid != self.local_uid && uid != 0).then_some(ForeignOwner::Account(uid))
     }
-
-    /// Describes the TCP socket that is bound to `source` and connected to `destination`.
-    fn look_up(&self, source: SocketAddr, destination: SocketAddr) -> io::Result<Description> {
-        let mut response = [0; RESPONSE_BYTES];
-        let mut kernel = self.kernel.lock().unwrap_or_else(PoisonError::into_inner);
-        kernel.send(&request(source, destination))?;
-        let length = kernel.read(&mut response)?;
-        let word = |offset: usize| response.as_chunks::<4>().0[offset / 4];
-        if response[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
-            // The only other response is an `nlmsgerr`, which starts with the negated error number.
-            return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(word(16))));
-        }
-        if length < RESPONSE_BYTES {
-            return Err(ErrorKind::InvalidData.into());
-        }
-        let [uid, inode] = [80, 84].map(|offset| u32::from_ne_bytes(word(offset)));
-        Ok(Description { state: response[17], uid, inode })
-    }
 }
 
-/// Encodes the request for one socket.
-fn request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
-    let octets = |address: SocketAddr| match address.ip() {
-        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
-        IpAddr::V6(ip) => ip.octets(),
-    };
-    let fields: [&[u8]; 12] = [
-        &REQUEST_BYTES.to_ne_bytes(),
-        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
-        &[0; 8], // The sequence number and the sender.
-        &[if source.is_ipv4() { AF_INET } else { AF_INET6 }, IPPROTO_TCP, 0, 0],
-        &[0xff; 4], // The socket may be in any state.
-        &source.port().to_be_bytes(),
-        &destination.port().to_be_bytes(),
-        &octets(source),
-        &octets(destination),
-        // This finds a socket whether or not it is bound to the interface.
-        &LOOPBACK_INTERFACE.to_ne_bytes(),
-        &[0xff; 8], // The socket may have any cookie.
-    ];
-    fields.concat()
+/// Returns the address that was dialled before any NAT. Fails unless the connection is tracked.
+#[cfg(target_os = "linux")]
+fn original_destination(socket: &Socket, is_ipv4: bool) -> io::Result<SockAddr> {
+    if is_ipv4 { socket.original_dst_v4() } else { socket.original_dst_v6() }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn original_destination(_: &Socket, _: bool) -> io::Result<SockAddr> {
+    Err(ErrorKind::Unsupported.into())
 }
 
 /// Returns a socket's address, with an IPv4-mapped one as IPv4.
@@ -226,6 +207,7 @@ fn overflow_uid() -> io::Result<Option<u32>> {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::io::Read;
     use std::net::{TcpListener, TcpStream};
     use std::time::Duration;
 
@@ -279,7 +261,7 @@ mod tests {
         assert_eq!(ids.map(|uid| check(None).judge(uid)), [None, other, None]);
         assert_eq!(
             ids.map(|uid| check(Some(DEFAULT_OVERFLOW_UID)).judge(uid)),
-            [None, other, Some(ForeignOwner::Unmapped)]
+            [None, other, Some(ForeignOwner::Ambiguous(DEFAULT_OVERFLOW_UID))]
         );
     }
 }

@@ -15,11 +15,11 @@ use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use super::{CloseCause, Connections};
 
 /// How the operator can let another account's client in.
-pub(crate) const CLIENT_REMEDY: &str = "Turn authentication on, or start the node with --insecure \
+pub(crate) const CLIENT_REMEDY: &str = "turn authentication on, or start the node with --insecure \
      (`with_insecure` if it is embedded)";
 /// How the operator can let another account's node in.
-pub(crate) const PEER_REMEDY: &str = "Run all nodes under one account, or start them with \
-     --insecure (`with_insecure` if they are embedded)";
+pub(crate) const PEER_REMEDY: &str =
+    "start the nodes with --insecure (`with_insecure` if they are embedded)";
 
 /// Returns the rejection of a connection of `owner`.
 pub(crate) fn reject_owner(owner: ForeignOwner, remedy: &str) -> Reject {
@@ -49,8 +49,7 @@ impl Connections {
     /// Checks the owner of a node that uses an invitation. TLS is not enough here: the node has no
     /// recorded key yet, and any account with a certificate can listen at the invited address.
     pub(crate) fn check_invited_owner(&self, id: ConnectionId) -> ConnectionResult {
-        let remedy =
-            "Run the new node under that account, or let the members listen on another address";
+        let remedy = "let the members listen on another address";
         let owner = self.get(id).and_then(|connection| connection.stream.socket().foreign_owner());
         owner.map_or(Ok(()), |owner| Err(reject_owner(owner, remedy)))
     }

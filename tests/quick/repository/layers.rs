@@ -146,7 +146,7 @@ const IO: &[(&str, &str)] = &[
         "crates/net/ server/event_loop.rs server/startup/ client/src/driver/ \
          client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping/",
     ),
-    ("socket2", "local-cluster/ net/src/tcp.rs net/src/owner.rs"),
+    ("socket2", "local-cluster/ net/src/tcp.rs net/src/owner.rs net/src/netlink.rs"),
     ("rustls", "crates/tls/"),
 ];
 

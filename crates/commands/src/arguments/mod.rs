@@ -269,7 +269,11 @@ pub(crate) enum ClientCommand {
     ///
     /// Runs a local proxy, so that the browser needs no certificate. It exposes no keys or values.
     /// With --user, the browser needs no password either.
-    View,
+    View {
+        /// Serve the browsers of every Unix account on this machine, not only yours and root's
+        #[arg(long)]
+        insecure: bool,
+    },
     /// Transfer leadership to another node
     ///
     /// Prints `OK` once that node is the leader.

@@ -58,7 +58,7 @@ pub(crate) fn run(
         return Ok(DONE);
     }
     let options = settings.options(command);
-    if matches!(command, ClientCommand::View) {
+    if let ClientCommand::View { insecure } = command {
         // Report authentication errors here, since a browser would not show them. Ignore other
         // errors: the nodes may start later.
         if options.tls.is_some()
@@ -67,7 +67,7 @@ pub(crate) fn run(
         {
             return Err(unauthenticated.into());
         }
-        return view::open(options.tls, options.endpoints, options.user)
+        return view::open(options.tls, options.endpoints, options.user, *insecure)
             .map(|never| match never {});
     }
     let mut client = Client::connect(options.clone())?;
@@ -143,7 +143,7 @@ impl Runner<'_> {
             ClientCommand::Top(flags) => self.top(flags),
             ClientCommand::Events { since } => self.events(since.unwrap_or(0)),
             ClientCommand::Snapshot => self.snapshots(),
-            ClientCommand::View | ClientCommand::Generate(_) => {
+            ClientCommand::View { .. } | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")
             }
             ClientCommand::Backup { file, force } => self.backup(file, *force),

@@ -177,6 +177,6 @@ impl Admission {
 }
 
 fn rejection(owner: ForeignOwner) -> Status {
-    let remedy = "Turn authentication on, or start the server with --insecure";
+    let remedy = "turn authentication on, or start the server with --insecure";
     Status::new(Code::PERMISSION_DENIED, format!("kvstore: {}", owner.rejection(remedy)))
 }

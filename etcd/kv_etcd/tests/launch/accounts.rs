@@ -19,6 +19,7 @@ const OWNER: u32 = 61_001;
 const OTHER: u32 = 61_002;
 const REJECTED: &str = "another Unix account's (uid 61002)";
 const NODE: &str = "./kvstore --id 1 --port 19001";
+const REDIRECT: &str = "tcp dport 19009 redirect to 19001";
 const PUT: &str = r#"/v3/kv/put -d {"key":"YQ=="}"#;
 
 /// A network namespace, and a directory with the programs that every account may use.
@@ -78,6 +79,19 @@ impl Machine {
     fn start(&self, uid: u32, line: &str, ready: &str) -> Result<Process> {
         let process = self.spawn(uid, line)?;
         process.prints(ready).map(|()| process)
+    }
+
+    /// Replaces the namespace's firewall with one NAT `rule` at this `hook`. As on a real machine,
+    /// `masquerade` then finds an address outside loopback.
+    fn set_nat(&self, hook: &str, rule: &str) -> Result<()> {
+        kvstore_testkit::require_program("nft");
+        output_of(&mut self.command(ROOT, "ip address replace 192.0.2.1/32 dev lo"))?;
+        let line = format!(
+            "nft flush ruleset; add table inet nat; \
+             add chain inet nat rules {{ type nat hook {hook} priority 0; }}; \
+             add rule inet nat rules {rule}"
+        );
+        output_of(&mut self.command(ROOT, &line)).map(drop)
     }
 
     fn kv_client(&self, uid: u32, words: &str) -> Result<String> {
@@ -149,6 +163,81 @@ fn account_that_a_user_namespace_does_not_map_is_rejected() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn nobody_in_a_container_is_advised_to_use_another_uid_which_is_served() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let put_as = |uid: u32| -> Result<String> {
+        let line = format!("unshare --map-user={uid} --map-group={uid} {NODE}");
+        let node = machine.start(ROOT, &line, "listening")?;
+        let enter = format!("nsenter --user --preserve-credentials --target {}", node.child.0.id());
+        output_of(&mut machine.command(ROOT, &format!("{enter} ./kv_client --port 19001 put a b")))
+    };
+    let error = put_as(65_534).unwrap_err().to_string();
+    assert!(error.contains("has uid 65534") && error.contains("with another uid"), "{error}");
+    put_as(1000).map(drop)
+}
+
+#[test]
+fn nodes_of_root_form_a_cluster_and_tell_the_accounts_apart_behind_masquerade() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    machine.set_nat("postrouting", "masquerade random")?;
+    let _first = machine.start(ROOT, &format!("{NODE} --peers 19002"), "listening")?;
+    let _second =
+        machine.start(ROOT, "./kvstore --id 2 --port 19002 --peers 19001", "listening")?;
+    machine.kv_client(ROOT, "--port 19001 put colour blue")?;
+    assert_rejected(machine.kv_client(OTHER, "--port 19001 get colour"));
+    Ok(())
+}
+
+#[test]
+fn node_of_root_tells_the_accounts_apart_behind_a_redirect() -> Result<()> {
+    for (host, endpoint) in [("127.0.0.1", "127.0.0.1:19009"), ("::1", "[::1]:19009")] {
+        let machine = Machine::new(&["kvstore", "kv_client"])?;
+        machine.set_nat("output", REDIRECT)?;
+        let _node = machine.start(ROOT, &format!("{NODE} --host {host}"), "listening")?;
+        machine.kv_client(ROOT, &format!("--endpoints {endpoint} put colour blue"))?;
+        assert_rejected(machine.kv_client(OTHER, &format!("--endpoints {endpoint} get colour")));
+    }
+    Ok(())
+}
+
+#[test]
+fn unprivileged_node_names_the_nat_rule_and_serves_once_loopback_is_exempt() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let _node = machine.start(OWNER, NODE, "listening")?;
+    for (hook, rule, port) in [("postrouting", "masquerade", 19001), ("output", REDIRECT, 19009)] {
+        machine.set_nat(hook, rule)?;
+        let put = machine.kv_client(OWNER, &format!("--port {port} put colour red"));
+        let error = put.unwrap_err().to_string();
+        assert!(error.contains("a NAT rule") && error.contains("Exempt loopback"), "{error}");
+    }
+    machine.set_nat("postrouting", "oifname != lo masquerade")?;
+    machine.kv_client(OWNER, "--port 19001 put colour blue")?;
+    assert_rejected(machine.kv_client(OTHER, "--port 19001 get colour"));
+    Ok(())
+}
+
+#[test]
+fn view_serves_another_account_only_if_it_is_insecure() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let certificates = machine.directory.path().join("certificates");
+    certify(&certificates)?;
+    let node = format!("{NODE} {}", listen_options(&certificates, "node-1").join(" "));
+    let _node = machine.start(ROOT, &node, "listening")?;
+    let tls = dial_options(&certificates, "root").join(" ");
+    let open_as = |uid: u32, options: &str| -> Result<String> {
+        let line = format!("./kv_client --port 19001 {tls} view {options}");
+        let view = machine.start(ROOT, &line, "/?proxy")?;
+        let output = fs::read_to_string(&view.output)?;
+        let port = output.split("/?proxy").next().and_then(|url| url.rsplit(':').next());
+        machine.curl(uid, port.context("no URL")?.parse()?, "/")
+    };
+    assert_ok(open_as(ROOT, ""));
+    assert_rejected(open_as(OTHER, ""));
+    assert_ok(open_as(OTHER, "--insecure"));
+    Ok(())
+}
+
 /// A library that fails each request to the kernel's netlink interface while the file `deny` exists.
 const DENY_NETLINK: &str = r#"
 #include <errno.h>
@@ -194,7 +283,7 @@ fn node_of_another_account_is_rejected_whichever_side_dials() -> Result<()> {
     let other = machine.spawn(OTHER, second)?;
     node.prints(&format!("rejected a connection from 127.0.0.1: the connection is {REJECTED}"))?;
     node.prints(&format!("rejected 127.0.0.1:19002: the connection is {REJECTED}"))?;
-    other.prints("start them with --insecure")?;
+    other.prints("start the nodes with --insecure")?;
 
     drop(node);
     let _node = machine.start(OWNER, &format!("{first} --insecure"), "listening")?;
