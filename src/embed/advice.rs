@@ -24,6 +24,9 @@ pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
         (_, Some(StartError::PortTaken { address }), ..) => {
             format!("port taken: another listener has {address}; stop it, or choose another port")
         }
+        (_, Some(StartError::Sandbox { .. }), ..) => {
+            error.to_string().replace("--insecure", "`with_insecure`")
+        }
         (_, _, Some(RunError::AuthenticationOff), _) => {
             "this node has a root password, but authentication is off in a cluster that has had \
              users. To set that password and turn authentication on, start once \

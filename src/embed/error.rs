@@ -22,7 +22,8 @@ pub struct NodeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeErrorKind {
-    /// The options are invalid, name unusable files for TLS, or do not fit the data directory.
+    /// The options are invalid, name unusable files for TLS, or do not fit the data directory or the
+    /// process's sandbox.
     InvalidOptions,
     /// The node cannot listen on its address. The port may be in use, or the network may not be
     /// ready yet.
@@ -116,7 +117,7 @@ impl From<StartError> for NodeError {
         use StartError::*;
         let kind = match &error {
             _ if error.is_out_of_resources() => NodeErrorKind::OutOfResources,
-            Tls(_) | NotAlone { .. } => NodeErrorKind::InvalidOptions,
+            Tls(_) | NotAlone { .. } | Sandbox { .. } => NodeErrorKind::InvalidOptions,
             Resolve { .. } | NotHere { .. } | PortTaken { .. } | Listen { .. } => {
                 NodeErrorKind::Address
             }

@@ -11,6 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 // These numbers are part of Linux's ABI, and are the same on all architectures.
 pub(crate) const NETLINK_SOCK_DIAG: i32 = 4;
 pub(crate) const NETLINK_NETFILTER: i32 = 12;
+const NETLINK_ROUTE: i32 = 0;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const AF_NETLINK: i32 = 16;
@@ -62,6 +63,12 @@ impl Netlink {
         let socket = Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(protocol))?;
         socket.set_nonblocking(true)?;
         Ok(Self(Mutex::new(socket)))
+    }
+
+    /// Returns whether a sandbox denies netlink altogether. Every Linux has `NETLINK_ROUTE`, and so
+    /// has gVisor, which lacks the other protocols.
+    pub(crate) fn is_denied() -> bool {
+        cfg!(target_os = "linux") && Self::open(NETLINK_ROUTE).is_err()
     }
 
     /// Describes the TCP socket that has these addresses, or else a listener at the first of them.

@@ -92,7 +92,8 @@ impl OwnerCheck {
     /// each process.
     ///
     /// # Errors
-    /// Fails if the process is out of file descriptors or memory.
+    /// Fails with `PermissionDenied` if a sandbox denies netlink, which the operator can change.
+    /// Also fails if the process is out of file descriptors or memory.
     pub fn for_listener(listener: &impl AsFd) -> io::Result<Option<Self>> {
         static WARNING: Once = Once::new();
         let address = canonical(SockRef::from(listener).local_addr())?;
@@ -105,11 +106,17 @@ impl OwnerCheck {
         match Self::open().and_then(probe) {
             Ok(check) => Ok(Some(check)),
             Err(error) if is_exhausted(&error) => Err(error),
+            Err(_) if Netlink::is_denied() => Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "a sandbox denies AF_NETLINK, which is needed to keep other Unix accounts out. \
+                 Allow it, as in systemd's RestrictAddressFamilies=, or serve every account with \
+                 --insecure",
+            )),
             Err(error) => {
                 WARNING.call_once(|| {
                     log::warn!(
                         "every Unix account can use {address}, because this system does not tell \
-                         who owns a connection ({error}). Use TLS, or allow AF_NETLINK on Linux"
+                         who owns a connection ({error}). Use TLS to keep them out"
                     );
                 });
                 Ok(None)

@@ -67,6 +67,14 @@ pub enum StartError {
         /// The operating system's error.
         cause: io::Error,
     },
+    /// A sandbox keeps the node from checking which Unix account owns a plain-text connection.
+    #[error("cannot listen on {address}: {cause}")]
+    Sandbox {
+        /// The `HOST:PORT` to listen on.
+        address: String,
+        /// What the sandbox denies, and what to do about it.
+        cause: io::Error,
+    },
     /// The files for TLS are unusable.
     #[error(transparent)]
     Tls(#[from] CredentialError),

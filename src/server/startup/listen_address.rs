@@ -55,8 +55,17 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let take = |address: &str| take(address, config.port_options);
     let take_main = |address: &str| -> Result<Port, StartError> {
         let mut port = take(address)?;
-        if !config.insecure {
-            port.make_private()?;
+        if config.insecure {
+            return Ok(port);
+        }
+        match port.make_private() {
+            Ok(()) => {}
+            Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
+            Err(_) if encryption.rejects_plain() => log::warn!(
+                "a sandbox denies AF_NETLINK, so any Unix account that has a node's certificate can \
+                 use an invitation to join at {address}. Allow AF_NETLINK to prevent that"
+            ),
+            Err(cause) => return Err(StartError::Sandbox { address: address.to_owned(), cause }),
         }
         Ok(port)
     };

@@ -239,7 +239,7 @@ fn view_serves_another_account_only_if_it_is_insecure() -> Result<()> {
 }
 
 /// A library that fails each request to the kernel's netlink interface while the file `deny` exists.
-const DENY_NETLINK: &str = r#"
+const FAIL_LOOKUPS: &str = r#"
 #include <errno.h>
 #include <sys/socket.h>
 #include <unistd.h>
@@ -259,7 +259,7 @@ ssize_t send(int socket, const void *bytes, size_t length, int flags) {
 #[test]
 fn failed_lookup_lifts_the_rule_only_at_the_start() -> Result<()> {
     let machine = Machine::new(&["kvstore", "kv_client"])?;
-    let library = preloadable(machine.directory.path(), DENY_NETLINK)?;
+    let library = preloadable(machine.directory.path(), FAIL_LOOKUPS)?;
     let line = format!("env LD_PRELOAD={} {NODE}", library.display());
     let node = machine.start(OWNER, &line, "listening")?;
     machine.kv_client(OWNER, "--port 19001 put colour blue")?;
@@ -272,6 +272,62 @@ fn failed_lookup_lifts_the_rule_only_at_the_start() -> Result<()> {
     assert_eq!(machine.kv_client(OTHER, "--port 19001 get colour")?.trim(), "blue");
     assert_eq!(fs::read_to_string(node.output)?.matches("every Unix account can use").count(), 1);
     Ok(())
+}
+
+/// Returns the start of a command line under which `socket` fails with `errno` if its arguments meet
+/// the C expression `condition`.
+fn failing_sockets(machine: &Machine, condition: &str, errno: &str) -> Result<String> {
+    let source = format!(
+        "#include <errno.h>
+        #include <linux/netlink.h>
+        #include <sys/socket.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+
+        int socket(int domain, int type, int protocol) {{
+            if (!({condition})) return syscall(SYS_socket, domain, type, protocol);
+            errno = {errno};
+            return -1;
+        }}"
+    );
+    Ok(format!("env LD_PRELOAD={}", preloadable(machine.directory.path(), &source)?.display()))
+}
+
+#[test]
+fn sandbox_without_netlink_stops_each_private_listener_in_plain_text() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client", "kv_gateway", "kv_etcd"])?;
+    let sandbox = failing_sockets(&machine, "domain == AF_NETLINK", "EAFNOSUPPORT")?;
+    let certificates = machine.directory.path().join("certificates");
+    certify(&certificates)?;
+    let node = format!(
+        "./kvstore --id 1 --port 19002 --data-dir tls {}",
+        listen_options(&certificates, "node-1").join(" ")
+    );
+    let _with_tls = machine.start(ROOT, &format!("{sandbox} {node}"), "listening")?;
+    let view =
+        format!("./kv_client --port 19002 {} view", dial_options(&certificates, "root").join(" "));
+    for (line, ready) in [
+        (NODE, "listening"),
+        ("./kv_gateway --port 19001", "listening"),
+        ("./kv_etcd", READY),
+        (view.as_str(), "/?proxy"),
+    ] {
+        let mut rejected = machine.start(ROOT, &format!("{sandbox} {line}"), "AF_NETLINK")?;
+        rejected.prints("serve every account with --insecure")?;
+        assert!(!rejected.child.0.wait()?.success(), "{line}");
+        machine.start(ROOT, &format!("{sandbox} {line} --insecure"), ready)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn kernel_that_has_netlink_but_cannot_describe_sockets_serves_every_account() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let condition = "domain == AF_NETLINK && protocol != NETLINK_ROUTE";
+    let gvisor = failing_sockets(&machine, condition, "EPROTONOSUPPORT")?;
+    let node = machine.start(OWNER, &format!("{gvisor} {NODE}"), "listening")?;
+    node.prints("every Unix account can use")?;
+    machine.kv_client(OTHER, "--port 19001 put colour blue").map(drop)
 }
 
 #[test]
