@@ -2,7 +2,8 @@
 //! has been sent.
 //!
 //! A *viewer* is a connection that receives the endless stream of server-sent events for the live
-//! view.
+//! view. It can ask for the node's current state by sending any byte, which the playground does to
+//! show a message only after the state that has caused it.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
@@ -86,6 +87,8 @@ impl HttpConnection {
 #[derive(Debug, Default)]
 pub(crate) struct HttpConnections {
     states: ConnectionMap<HttpConnection>,
+    /// Whether a viewer has asked for the node's state since the last update.
+    pub(crate) is_state_wanted: bool,
 }
 
 impl HttpConnections {
@@ -127,7 +130,7 @@ impl HttpConnections {
             return Ok(None);
         };
         if http.next_step.is_some() {
-            return read_viewer(connections, id).map(|()| None);
+            return self.read_viewer(connections, id).map(|()| None);
         }
         if http.pending_response.is_some() || stream.unsent() > 0 {
             // The next request is read only after the previous response has been sent. If the
@@ -162,6 +165,22 @@ impl HttpConnections {
             connections.set_timer(id, since + HANDSHAKE_TIMEOUT);
         }
         Ok(page)
+    }
+
+    /// Reads and discards the input of a viewer, and notes that it wants the node's state. Reading
+    /// also detects that the viewer has disconnected.
+    fn read_viewer(
+        &mut self,
+        connections: &mut Connections,
+        id: ConnectionId,
+    ) -> Result<(), CloseCause> {
+        self.is_state_wanted |= connections.read(id, DISCARD_BYTES)? > 0;
+        if let Some(connection) = connections.get_mut(id) {
+            connection.stream.input.clear();
+            connection.has_more = false;
+        }
+        connections.on_read(id, true);
+        Ok(())
     }
 
     /// Reads until a request is complete or no more input is available. Returns the request's
@@ -325,16 +344,4 @@ pub(crate) fn reject_plain_text(connections: &mut Connections, id: ConnectionId)
     let Some(connection) = connections.get_mut(id) else { return };
     HttpResponse::tls_only().encode(Responder::LAST, connection.stream.output());
     connections.dismiss(id);
-}
-
-/// Reads and discards the input of an `/events` connection. Reading is needed to detect that the
-/// browser has disconnected.
-fn read_viewer(connections: &mut Connections, id: ConnectionId) -> Result<(), CloseCause> {
-    connections.read(id, DISCARD_BYTES)?;
-    if let Some(connection) = connections.get_mut(id) {
-        connection.stream.input.clear();
-        connection.has_more = false;
-    }
-    connections.on_read(id, true);
-    Ok(())
 }

@@ -79,8 +79,7 @@ impl Pages {
                 if !may_watch() {
                     return HttpResponse::line(503, "too many viewers are connected to this node");
                 }
-                self.last_sent = None;
-                self.next_look = now;
+                self.hasten_news(now);
                 HttpResponse::Events { from: node.steps.after(seen), reader: origin }
             }
             HttpRoute::Status => {
@@ -93,9 +92,15 @@ impl Pages {
         }
     }
 
+    /// Makes an update of the live view due at `now`, even if nothing has changed.
+    pub(crate) fn hasten_news(&mut self, now: Instant) {
+        self.last_sent = None;
+        self.next_look = now;
+    }
+
     /// Returns the node's state, event loop and latest turns as JSON if the live view is due an
     /// update, and otherwise `None`. Updates are due at most every 100 ms while something changes,
-    /// and otherwise once a second.
+    /// and otherwise once a second, unless [`Pages::hasten_news`] is called.
     pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;

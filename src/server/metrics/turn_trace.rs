@@ -152,7 +152,8 @@ impl Step {
 }
 
 /// One turn. Its first step is the poll that preceded it. Each step lasts until the next begins, so
-/// the last one includes the rest of the turn, such as TLS handshakes and updating the viewers.
+/// the last one includes the rest of the turn, such as TLS handshakes. In a turn that updates
+/// the live view, the record ends before that update.
 #[derive(Debug, Default)]
 struct TurnRecord {
     number: u64,
@@ -236,16 +237,22 @@ impl TurnTrace {
         }
     }
 
-    /// Logs the turn that ends at `now` and keeps it for the viewers. Then starts to record the
-    /// next turn, if a viewer or the log will show it.
-    pub(crate) fn end_turn(&mut self, now: Instant, has_viewers: bool, names: &MemberNames) {
-        self.ended += 1;
+    /// Ends the record of the current turn, logs it, and keeps it for the viewers. Calls `clock`
+    /// only if the turn is reported.
+    pub(crate) fn end_record(&mut self, clock: impl FnOnce() -> Instant, names: &MemberNames) {
         if let Some(mut turn) = self.current.take().filter(|turn| turn.interest() > Interest::None)
         {
-            turn.end_step(now);
+            turn.end_step(clock());
             trace!("{}", turn.to_log_line(names));
             self.keep(turn);
         }
+    }
+
+    /// Ends the current turn at `now`. Then starts to record the next turn, if a viewer or the log
+    /// will show it.
+    pub(crate) fn end_turn(&mut self, now: Instant, has_viewers: bool, names: &MemberNames) {
+        self.ended += 1;
+        self.end_record(|| now, names);
         if !has_viewers {
             self.unsent.clear();
         }
@@ -330,6 +337,19 @@ mod tests {
         let summary = "responded to a client";
         let turn = json!({ "number": 2, "routine": false, "summary": summary, "steps": steps });
         assert_eq!(trace.unsent(&MemberNames::default()), [turn]);
+    }
+
+    #[test]
+    fn turn_that_updates_the_view_is_in_that_update_and_in_no_later_one() {
+        let (mut trace, names) = (watched(), MemberNames::default());
+        trace.note(|| Activity::Responded);
+        trace.end_record(|| at(1), &names);
+        assert_eq!(trace.unsent(&names).len(), 1);
+        trace.on_sent();
+        trace.end_turn(at(2), true, &names);
+        trace.note(|| Activity::Responded);
+        trace.end_turn(at(3), true, &names);
+        assert_eq!(Vec::from_iter(trace.unsent.iter().map(|turn| turn.number)), [3]);
     }
 
     #[test]

@@ -250,8 +250,8 @@ impl Node {
         );
         self.follow_membership();
         self.greet_clients(now);
-        self.update_viewers(now);
         self.serve_top(now);
+        self.update_viewers(now, clock);
         self.bus.flush();
         Ok(())
     }

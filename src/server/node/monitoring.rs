@@ -68,7 +68,7 @@ impl Node {
 
     /// Finishes the logins to the live view, records this turn's election and snapshot events, and
     /// sends updates to the viewers.
-    pub(super) fn update_viewers(&mut self, now: Instant) {
+    pub(super) fn update_viewers(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) {
         self.respond_to_logins();
         // Use the bus's time for the events: it is later than `now` if this turn has synced the
         // log.
@@ -81,6 +81,13 @@ impl Node {
             steps.note(at, StepKind::Snapshot, None, self.replica.raft().term());
         }
         if self.bus.has_viewers() {
+            if std::mem::take(&mut self.bus.http.is_state_wanted) {
+                self.pages.hasten_news(now);
+            }
+            if self.pages.next_look <= now {
+                // The state includes the effects of this turn, so the turn must be sent with it.
+                self.bus.trace.end_record(clock, self.replica.reports().names());
+            }
             let node = view(&self.replica, &self.bus, &self.turns);
             let news = self.pages.news(now, &node);
             if news.is_some() {

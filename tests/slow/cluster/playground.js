@@ -44,6 +44,88 @@ window.equalLogs = () => {
   return Math.max(...logs.map((log) => logs.filter((other) => other === log).length));
 };
 
+// Returns the activities of a turn as one text, in the order in which they happened.
+const activitiesOf = ({ steps }) => steps.flatMap(([, , activities]) => activities).join("\n");
+
+// A node that is starting has not reported its log yet, and a state has only the latest terms.
+const mayStore = ({ state }, index, term) =>
+  !state || state.last >= index && (termAt(state, index) ?? term) === term;
+
+// Returns whether the node `id` shows a committed entry with this command.
+const hasCommitted = ({ nodes }, id, command) => {
+  const { state } = nodes[id - 1];
+  return state.terms.some((term, place) => {
+    const index = state.last - state.terms.length + 1 + place;
+    return index <= state.commit && commandOf(index, term) === command;
+  });
+};
+
+// Each of the next three functions yields what `moment` shows without its cause. `isNew` returns
+// true the first time that it is called with a value.
+function* faultsOfNodes(moment, isNew, reads) {
+  const { nodes, requests, downloader } = moment, half = nodes.length / 2;
+  for (const { id, state, turns } of nodes.filter(({ state }) => state)) {
+    const { role, term, commit } = state;
+    if (role === "leader" && votersOf(moment, id, term).length < half) {
+      yield `node ${id} leads term ${term} without a majority of votes`;
+    }
+    if (nodes.filter((node) => mayStore(node, commit, termAt(state, commit))).length < half) {
+      yield `node ${id} has committed entry ${commit}, which no majority stores`;
+    }
+    const downloads = downloader?.node === id ? downloader.requests : 0;
+    for (const text of turns.filter(isNew).map(activitiesOf)) {
+      for (const [, times = 1] of text.matchAll(/a client's.* request(?: \((\d+) times)?/g)) {
+        reads[id] = (reads[id] ?? 0) + Number(times);
+      }
+      // Once it has the response to its write, the downloader gets others in any turn.
+      if (downloads < 2 && /write request.*responded to a client.*passed \d+ entr/s.test(text)) {
+        yield `node ${id} responds to a write before it stores it`;
+      }
+    }
+    if (reads[id] > requests.filter(({ node }) => node === id).length + downloads) {
+      yield `node ${id} reads a request that is not in the client's list`;
+    }
+  }
+}
+
+function* faultsOfMessages({ nodes, network }, isNew) {
+  for (const { fields } of network.messages.filter(({ id }) => isNew(`message ${id}`))) {
+    const { kind, from, term, entries, match_index, leader_commit, commit } = fields;
+    const { state, absence } = nodes[from - 1];
+    // A pre-vote names the term that its sender would begin.
+    const isExplained = state && (term <= state.term || kind.startsWith("PreVote"))
+      && (entries?.at(-1)?.index ?? match_index ?? 0) <= state.last
+      && (leader_commit ?? commit ?? 0) <= state.commit;
+    // A node can be killed between a message and its next report.
+    if (!isExplained && absence !== "dead") yield `${kind} is ahead of the state of node ${from}`;
+  }
+}
+
+function* faultsOfResponses(moment, isNew) {
+  const { nodes, requests, downloader } = moment;
+  const succeeded = requests.filter(({ id, has_succeeded }) => has_succeeded && isNew(`request ${id}`));
+  for (const { node, title } of succeeded) {
+    const [verb, command] = title.split(" ");
+    if (verb === "write" && !hasCommitted(moment, node, command)) {
+      yield `${title} is acknowledged before its commit`;
+    }
+    if (!nodes[node - 1].turns.some((turn) => activitiesOf(turn).includes("responded"))) {
+      yield `${title} has a response before the turn that sends it`;
+    }
+  }
+  if (downloader?.responses && isNew("download") && !hasCommitted(moment, downloader.node, "big=…")) {
+    yield "the downloader's write is acknowledged before its commit";
+  }
+}
+
+// Returns each effect that a recorded moment shows before its cause, and each hidden request.
+window.faultsOfHistory = () => {
+  const seen = new Set(), reads = {};
+  const isNew = (value) => !seen.has(value) && Boolean(seen.add(value));
+  return [...new Set(moments.flatMap((moment) => [faultsOfNodes, faultsOfMessages, faultsOfResponses]
+    .flatMap((faultsOf) => [...faultsOf(moment, isNew, reads)])))];
+};
+
 // The next two functions return whether they have found something to click.
 window.press = (label) => {
   const button = all("button:enabled:not([hidden])").find((one) => one.textContent === label);

@@ -109,7 +109,7 @@ impl Playground {
     }
 
     /// Presses each button in turn, and waits for a caption that contains `caption`. Fails if the
-    /// page then needs to be scrolled.
+    /// page then needs to be scrolled, or if any moment so far breaks the order of cause and effect.
     fn play(&self, buttons: &[&str], caption: &str) -> Result<()> {
         buttons.iter().try_for_each(|label| self.press(label))?;
         self.wait_for(&format!("textOf('caption').includes({caption:?})"))?;
@@ -118,6 +118,8 @@ impl Playground {
         self.wait_for("!textOf('loop').includes('DigestReport')")?;
         let hidden = self.browser.run("return hiddenPixels()")?;
         ensure!(hidden == 0, "{hidden} pixels are off the screen at {caption:?}");
+        let faults = self.browser.run("return faultsOfHistory()")?;
+        ensure!(faults == json!([]), "before {caption:?}: {faults:#}");
         Ok(())
     }
 }
@@ -215,8 +217,8 @@ fn deposed_leader_has_a_stale_value_and_does_not_return_it() -> Result<()> {
     page.play(&buttons, "has stepped down")?;
     // The turn of the read belongs to the previous caption.
     page.wait_for("!findSubject && !subject()")?;
-    let requests = page.wait_for("present.requests")?;
-    let (local, ordinary) = (&requests[1], &requests[2]);
+    let requests = page.wait_for("present.requests.slice(-2)")?;
+    let (local, ordinary) = (&requests[0], &requests[1]);
     ensure!(local["title"] == "read x locally" && local["result"] == "the value is 1", "{local}");
     ensure!(ordinary["title"] == "read x" && ordinary["has_succeeded"] == false, "{ordinary}");
     page.play(&["Heal the links"], "the value is 2. No ordinary read")?;
@@ -362,6 +364,26 @@ fn write_that_no_follower_receives_shows_its_command_and_its_outcome() -> Result
     page.wait_for("commandsOf(survivor).endsWith('x=1') && uncommitted() === 1")?;
     page.browser.run("return send('kill', { node: survivor })")?;
     page.wait_for(r"/write x=1 at node \d: connection closed/.test(textOf('requests'))").map(drop)
+}
+
+#[test]
+fn list_of_requests_keeps_an_acknowledged_write_beside_those_that_wait() -> Result<()> {
+    let page = Playground::open()?;
+    page.browser.run(
+        "const [node] = othersThan(leaderOf(present).id);
+         window.running = othersThan(node);
+         send('freeze', { node });
+         for (const key of 'abc') send('write', { node, key });
+         Scene.current = new Scene();
+         Scene.current.until(() => present.requests.length === 3)
+             .then(() => Scene.current.write(running)).then(() => endScene('written'))",
+    )?;
+    page.play(&[], "written")?;
+    page.press("Read")?;
+    page.wait_for(
+        r"/^read x.*write x=4 at node \d: [\w ,]+ revision 2.*a=1/.test(textOf('requests'))",
+    )
+    .map(drop)
 }
 
 #[test]

@@ -46,4 +46,12 @@ impl Connection {
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         }
     }
+
+    /// Works like [`Self::receive`], but leaves nothing in the socket.
+    pub(super) fn receive_all(&mut self) -> bool {
+        let mut bytes = Vec::new();
+        let result = self.stream.read_to_end(&mut bytes);
+        self.input.extend_from_slice(&bytes);
+        result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    }
 }

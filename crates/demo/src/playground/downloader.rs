@@ -30,6 +30,8 @@ pub(super) struct Downloader {
     since_request: Duration,
     requests: u64,
     responses: u64,
+    /// The number of responses that the page may show.
+    released: u64,
 }
 
 impl Downloader {
@@ -46,6 +48,7 @@ impl Downloader {
             since_request: Duration::ZERO,
             requests: 1,
             responses: 0,
+            released: 0,
         })
     }
 
@@ -55,7 +58,8 @@ impl Downloader {
         let Some(connection) = &mut self.connection else { return };
         let mut is_open = true;
         self.since_request += elapsed;
-        if self.since_request >= REQUEST_PERIOD {
+        // The first response acknowledges the write, before which there is no value to request.
+        if self.responses > 0 && self.since_request >= REQUEST_PERIOD {
             self.since_request = Duration::ZERO;
             self.requests += 1;
             // Use a stale read. It needs no messages between the nodes, which would crowd the
@@ -74,6 +78,13 @@ impl Downloader {
         }
     }
 
+    /// Shows the responses that `node` has sent so far.
+    pub(super) fn release(&mut self, node: usize) {
+        if node == self.node {
+            self.released = self.responses;
+        }
+    }
+
     /// Describes the client for the page.
     pub(super) fn describe(&self) -> Value {
         json!({
@@ -81,7 +92,7 @@ impl Downloader {
             "is_connected": self.connection.is_some(),
             "is_reading": self.is_reading,
             "requests": self.requests,
-            "responses": self.responses,
+            "responses": self.released,
         })
     }
 }

@@ -59,6 +59,9 @@ struct InFlight {
     description: Value,
     position: f64,
     fate: Fate,
+    /// Whether the sender has reported its state since. Until then, the message is hidden and does
+    /// not move.
+    is_released: bool,
 }
 
 /// The messages in flight, and the faults that affect them.
@@ -117,7 +120,7 @@ impl Network {
     pub(super) fn advance(&mut self, elapsed: Duration) {
         let distance = elapsed.div_duration_f64(self.travel_time());
         for mut message in std::mem::take(&mut self.messages) {
-            let next = message.position + distance;
+            let next = if message.is_released { message.position + distance } else { 0.0 };
             message.fate = if next < MIDPOINT { Fate::Deliver } else { self.fate_of(&message) };
             message.position = match message.fate {
                 Fate::Deliver => next,
@@ -134,6 +137,18 @@ impl Network {
             self.accept(packet);
         }
         self.deliver_closes();
+    }
+
+    /// Returns whether a message from `node` waits for [`Self::release`].
+    pub(super) fn withholds(&self, node: usize) -> bool {
+        self.messages.iter().any(|message| message.packet.from == node && !message.is_released)
+    }
+
+    /// Shows the messages that `node` has sent so far, and lets them travel.
+    pub(super) fn release(&mut self, node: usize) {
+        for message in &mut self.messages {
+            message.is_released |= message.packet.from == node;
+        }
     }
 
     fn accept(&mut self, packet: Packet) {
@@ -157,8 +172,14 @@ impl Network {
             description["kind"] = message.name().into();
             description["from"] = (packet.from + 1).into();
             description["to"] = (packet.to + 1).into();
-            let (id, fate) = (self.next_id, Fate::Deliver);
-            self.messages.push(InFlight { id, packet, description, position: 0.0, fate });
+            self.messages.push(InFlight {
+                id: self.next_id,
+                packet,
+                description,
+                position: 0.0,
+                fate: Fate::Deliver,
+                is_released: false,
+            });
             self.next_id += 1;
         }
     }
@@ -218,7 +239,7 @@ impl Network {
 
     /// Describes the network for the page.
     pub(super) fn describe(&self) -> Value {
-        let messages = self.messages.iter().map(|message| {
+        let messages = self.messages.iter().filter(|message| message.is_released).map(|message| {
             json!({
                 "id": message.id,
                 "position": message.position,

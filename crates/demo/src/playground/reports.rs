@@ -31,9 +31,22 @@ pub(super) fn subscribe(address: &str) -> io::Result<Connection> {
     Connection::open(address, b"GET /events HTTP/1.0\r\n\r\n")
 }
 
+/// Asks a node to send its current state on the stream `events`.
+pub(super) fn ask_for_state(events: &mut Connection) {
+    // If the connection has failed, its replacement begins with a state.
+    _ = events.send(b"\n");
+}
+
+/// Returns the node's state in the `data` of an event, if it has one.
+fn state_in(data: &str) -> Option<Value> {
+    data.parse::<Value>().ok()?.get_mut("state").map(Value::take)
+}
+
 impl Reports {
     /// Removes the complete events from `input`, the stream of the node with the index `node`.
-    pub(super) fn collect(&mut self, node: usize, input: &mut BytesMut) {
+    /// Returns the latest state among them.
+    pub(super) fn collect(&mut self, node: usize, input: &mut BytesMut) -> Option<Value> {
+        let mut state = None;
         while let Some(end) = input.windows(2).position(|pair| pair == b"\n\n") {
             let event = input.split_to(end + 2);
             let event = String::from_utf8_lossy(&event);
@@ -46,14 +59,18 @@ impl Reports {
             let id = field("id: ").unwrap_or_default();
             self.kept.push_back(json!({ "node": node + 1, "name": name, "id": id, "data": data }));
             self.next += 1;
+            if name == "state" {
+                state = state_in(data);
+            }
         }
+        state
     }
 
     /// Removes the oldest report from `kept`, and moves it to `older` if it is a state.
     fn retire_oldest(&mut self) {
         let Some(report) = self.kept.pop_front() else { return };
-        let data = report["data"].as_str().and_then(|data| data.parse::<Value>().ok());
-        let term = data.and_then(|data| data["state"]["term"].as_u64());
+        let state = report["data"].as_str().and_then(state_in);
+        let term = state.and_then(|state| state["term"].as_u64());
         if let Some((node, term)) = report["node"].as_u64().zip(term) {
             self.older.insert((node, term), report);
             self.older.retain(|&(other, earlier), _| other != node || earlier + KEPT_TERMS > term);

@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_protocol::client::{
-    Operation, Request, RequestBody, RequestError, Response, ResponseBody, RoleName, Write,
+    Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
 use kvstore_protocol::hello::ClientHello;
 use kvstore_wire::frame::{self, FrameKind};
@@ -17,16 +17,11 @@ use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::network::Network;
 
-/// How many attempts are shown, unless more are waiting for their responses.
-const KEPT_ATTEMPTS: usize = 3;
-/// The most attempts that wait for their responses, each on its own connection.
-const MAX_WAITING_ATTEMPTS: usize = 32;
+/// The most attempts that are listed. Each that waits for its response has a connection.
+const MAX_ATTEMPTS: usize = 32;
 /// The longest value that is shown in a response, in bytes.
 const SHOWN_VALUE_BYTES: usize = 32;
-/// The start of the title of a write. The rest is its command, as the logs show it.
-const WRITE_TITLE: &str = "write ";
 
 /// The latest attempts, oldest first.
 #[derive(Default)]
@@ -43,11 +38,20 @@ struct Attempt {
     node: usize,
     /// The request as the page shows it, such as `write x=1`.
     title: String,
+    /// The command of a write, such as `x=1`, until it is matched with an entry in the node's log.
+    command: Option<String>,
     progress: Progress,
 }
 
 enum Progress {
     Waiting(Connection),
+    /// The attempt has ended, but its node has not reported its state since.
+    Withheld(Outcome),
+    Ended(Outcome),
+}
+
+#[derive(Clone)]
+enum Outcome {
     /// The request has succeeded. The text describes the response.
     Succeeded(String),
     /// The attempt has ended for this reason. A write may still have been committed.
@@ -65,10 +69,9 @@ impl Requests {
     /// Sends the latest write again, with the same session and sequence number.
     pub(super) fn repeat(&mut self, node: usize, address: &str) -> Result<()> {
         let (number, key) = self.latest_write.clone().context("there is no write to repeat yet")?;
-        let title = format!("{WRITE_TITLE}{key}={number}");
+        let command = format!("{key}={number}");
         let body = put(&format!("write-{number}"), key.into(), number.to_string().into())?;
-        // The node handles the requests in order, so its status shows which entry the write became.
-        self.send(node, address, title, &[encode(1, body), encode(2, RequestBody::Status)].concat())
+        self.send(node, address, format!("write {command}"), Some(command), body)
     }
 
     /// Sends a read of `key`, which is linearizable unless `is_local` is set.
@@ -81,51 +84,83 @@ impl Requests {
     ) -> Result<()> {
         let title = format!("read {key}{}", if is_local { " locally" } else { "" });
         let body = RequestBody::Get { key: key.into(), stale: is_local };
-        self.send(node, address, title, &encode(1, body))
+        self.send(node, address, title, None, body)
     }
 
-    fn send(&mut self, node: usize, address: &str, title: String, frames: &[u8]) -> Result<()> {
+    fn send(
+        &mut self,
+        node: usize,
+        address: &str,
+        title: String,
+        command: Option<String>,
+        body: RequestBody,
+    ) -> Result<()> {
         let id = self.attempts.back().map_or(1, |latest| latest.id + 1);
-        // An attempt that is waiting stays, so that the page can show its outcome.
-        let has_ended = |attempt: &Attempt| !matches!(attempt.progress, Progress::Waiting(_));
-        while self.attempts.len() >= KEPT_ATTEMPTS
-            && let Some(oldest) = self.attempts.iter().position(has_ended)
-        {
+        if self.attempts.len() == MAX_ATTEMPTS {
+            // An attempt that is waiting stays, so that the page can show its outcome.
+            let has_ended = |attempt: &Attempt| matches!(attempt.progress, Progress::Ended(_));
+            let Some(oldest) = self.attempts.iter().position(has_ended) else {
+                bail!(
+                    "{MAX_ATTEMPTS} requests are waiting; let their nodes respond, or kill those \
+                     nodes"
+                );
+            };
             self.attempts.remove(oldest);
         }
-        ensure!(
-            self.attempts.len() < MAX_WAITING_ATTEMPTS,
-            "{MAX_WAITING_ATTEMPTS} requests are waiting; let their nodes respond, or kill those nodes"
-        );
-        let progress = match Connection::open(address, &[&hello()[..], frames].concat()) {
+        let progress = match Connection::open(address, &[hello(), encode(1, body)].concat()) {
             Ok(connection) => Progress::Waiting(connection),
-            Err(error) => Progress::Failed(error.kind().to_string()),
+            Err(error) => Progress::Ended(Outcome::Failed(error.kind().to_string())),
         };
-        self.attempts.push_back(Attempt { id, node, title, progress });
+        self.attempts.push_back(Attempt { id, node, title, command, progress });
         Ok(())
     }
 
-    /// Reads the responses that have arrived, and notes the entries of the writes in `network`.
-    pub(super) fn receive(&mut self, network: &mut Network) {
-        for Attempt { title, progress, .. } in &mut self.attempts {
+    /// Reads the responses that have arrived, and withholds them from the page.
+    pub(super) fn receive(&mut self) {
+        for Attempt { progress, .. } in &mut self.attempts {
             if let Progress::Waiting(connection) = progress
-                && let Some(result) = result_of(connection, title, network)
+                && let Some(outcome) = outcome_of(connection)
             {
-                *progress = result;
+                *progress = Progress::Withheld(outcome);
             }
         }
     }
 
+    /// Returns whether a response from `node` waits for [`Self::release`].
+    pub(super) fn withholds(&self, node: usize) -> bool {
+        let mut at_node = self.attempts.iter().filter(|attempt| attempt.node == node);
+        at_node.any(|attempt| matches!(attempt.progress, Progress::Withheld(_)))
+    }
+
+    /// Shows the responses that `node` has sent so far.
+    pub(super) fn release(&mut self, node: usize) {
+        for attempt in self.attempts.iter_mut().filter(|attempt| attempt.node == node) {
+            if let Progress::Withheld(outcome) = &attempt.progress {
+                attempt.progress = Progress::Ended(outcome.clone());
+            }
+        }
+    }
+
+    /// Returns the command of the entry that the leader `node` has appended next. A leader appends
+    /// writes in the order of their arrival, so that is the oldest one that still lacks an entry.
+    pub(super) fn take_command(&mut self, node: usize) -> Option<String> {
+        self.attempts
+            .iter_mut()
+            .filter(|attempt| attempt.node == node)
+            .filter(|attempt| matches!(attempt.progress, Progress::Waiting(_)))
+            .find_map(|attempt| attempt.command.take())
+    }
+
     /// Describes the attempts for the page. The result of one that is still waiting is `null`.
     pub(super) fn describe(&self) -> Value {
-        let describe = |Attempt { id, node, title, progress }: &Attempt| {
+        let describe = |Attempt { id, node, title, progress, .. }: &Attempt| {
             let result = match progress {
-                Progress::Waiting(_) => None,
-                Progress::Succeeded(text) | Progress::Failed(text) => Some(text),
+                Progress::Waiting(_) | Progress::Withheld(_) => None,
+                Progress::Ended(Outcome::Succeeded(text) | Outcome::Failed(text)) => Some(text),
             };
             json!({
                 "id": id, "node": node + 1, "title": title, "result": result,
-                "has_succeeded": matches!(progress, Progress::Succeeded(_)),
+                "has_succeeded": matches!(progress, Progress::Ended(Outcome::Succeeded(_))),
             })
         };
         self.attempts.iter().map(describe).collect()
@@ -158,43 +193,30 @@ pub(super) fn encode(id: u64, body: RequestBody) -> Bytes {
     out.into_bytes()
 }
 
-/// Returns the result of an attempt, or `None` while its response is outstanding.
-fn result_of(connection: &mut Connection, title: &str, network: &mut Network) -> Option<Progress> {
-    let is_open = connection.receive();
+/// Returns the outcome of an attempt, or `None` while its response is outstanding.
+fn outcome_of(connection: &mut Connection) -> Option<Outcome> {
+    let is_open = connection.receive_all();
     while let Ok(Some(frame)) = frame::cut(&mut connection.input, MAX_CLIENT_FRAME_BYTES) {
-        if frame.kind != FrameKind::Response {
-            continue;
-        }
-        match Response::decode(frame.payload) {
-            Ok(Response { body: ResponseBody::Status(status), .. }) => {
-                if let Some(command) = title.strip_prefix(WRITE_TITLE)
-                    && status.role == RoleName::Leader
-                {
-                    network.note_unsent(status.last_index.0, status.term.0, command);
-                }
-            }
-            Ok(response) => return Some(explain(response)),
-            Err(error) => return Some(Progress::Failed(error.to_string())),
+        if frame.kind == FrameKind::Response {
+            let response = Response::decode(frame.payload);
+            return Some(response.map_or_else(|error| Outcome::Failed(error.to_string()), explain));
         }
     }
-    (!is_open).then(|| Progress::Failed("connection closed, outcome unknown".to_owned()))
+    (!is_open).then(|| Outcome::Failed("connection closed, outcome unknown".to_owned()))
 }
 
-fn explain(Response { body, revision, .. }: Response) -> Progress {
-    Progress::Failed(match body {
+fn explain(Response { body, revision, .. }: Response) -> Outcome {
+    Outcome::Failed(match body {
         ResponseBody::Written { cached, .. } => {
             let how = if cached { "cached result," } else { "applied as" };
-            return Progress::Succeeded(format!("{how} revision {revision}"));
+            return Outcome::Succeeded(format!("{how} revision {revision}"));
         }
-        ResponseBody::Value(None) => return Progress::Succeeded("no such key".to_owned()),
+        ResponseBody::Value(None) => return Outcome::Succeeded("no such key".to_owned()),
         ResponseBody::Value(Some(value)) if value.len() > SHOWN_VALUE_BYTES => {
-            return Progress::Succeeded(format!("the value has {} bytes", value.len()));
+            return Outcome::Succeeded(format!("the value has {} bytes", value.len()));
         }
         ResponseBody::Value(Some(value)) => {
-            return Progress::Succeeded(format!(
-                "the value is {}",
-                String::from_utf8_lossy(&value)
-            ));
+            return Outcome::Succeeded(format!("the value is {}", String::from_utf8_lossy(&value)));
         }
         ResponseBody::Error(RequestError::NotLeader { leader: Some(leader), .. }) => {
             format!("not the leader, try node {}", leader.id)

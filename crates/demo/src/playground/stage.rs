@@ -1,4 +1,8 @@
 //! The playground's cluster: its processes, their network and their clients.
+//!
+//! A node's messages and responses arrive on other sockets than its state, and earlier. Shown as
+//! they arrive, an acknowledgement would precede its commit. The stage therefore withholds them
+//! until their node has reported a later state, for which it asks immediately.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +28,8 @@ struct Process {
     _proxy: Proxy,
     events: Connection,
     is_frozen: bool,
+    /// The term and the last index in the node's latest state, if it is the leader there.
+    leader_log: Option<(u64, u64)>,
 }
 
 /// Whether the cluster as a whole runs.
@@ -155,23 +161,65 @@ impl Stage {
         }
         let elapsed = std::mem::replace(&mut self.ticked_at, Instant::now()).elapsed();
         let elapsed = if self.is_paused() { Duration::ZERO } else { elapsed };
+        for node in 0..self.processes.len() {
+            // A dead node reports nothing more, so its last output does not wait.
+            if self.read_reports(node)? || self.processes[node].is_none() {
+                self.release(node);
+            }
+        }
         self.network.advance(elapsed);
-        self.requests.receive(&mut self.network);
+        self.requests.receive();
         if let Some(downloader) = &mut self.downloader {
             downloader.advance(elapsed);
         }
         for node in 0..self.processes.len() {
-            let Some(Process { events, .. }) = &mut self.processes[node] else { continue };
-            if events.receive() {
-                self.reports.collect(node, &mut events.input);
-            } else if let Ok(again) = reports::subscribe(&self.cluster.endpoint(node)) {
+            // A state that is here already may be older than the output that was just read, so it
+            // must not release that output in the next tick.
+            self.read_reports(node)?;
+            if let Some(process) = &mut self.processes[node]
+                && (self.network.withholds(node) || self.requests.withholds(node))
+            {
+                reports::ask_for_state(&mut process.events);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all events that a node has sent. Returns whether they include a state.
+    fn read_reports(&mut self, node: usize) -> Result<bool> {
+        let Some(Process { events, leader_log, .. }) = &mut self.processes[node] else {
+            return Ok(false);
+        };
+        if !events.receive_all() {
+            if let Ok(again) = reports::subscribe(&self.cluster.endpoint(node)) {
                 *events = again;
             } else {
                 // The process has exited, for example because it was killed from a terminal.
                 self.kill(node)?;
             }
+            return Ok(false);
         }
-        Ok(())
+        let Some(state) = self.reports.collect(node, &mut events.input) else { return Ok(false) };
+        let log = state["term"].as_u64().zip(state["last"].as_u64());
+        let before = std::mem::replace(leader_log, log.filter(|_| state["role"] == "leader"));
+        if let Some(((term, known), (new_term, last))) = before.zip(log)
+            && term == new_term
+        {
+            for index in known + 1..=last {
+                let Some(command) = self.requests.take_command(node) else { break };
+                self.network.note_unsent(index, term, &command);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Shows the messages and responses that a node has sent so far.
+    fn release(&mut self, node: usize) {
+        self.network.release(node);
+        self.requests.release(node);
+        if let Some(downloader) = &mut self.downloader {
+            downloader.release(node);
+        }
     }
 
     /// Returns the playground's state for a page, with the nodes' events from the number
@@ -203,7 +251,8 @@ impl Stage {
                 .context("cannot listen on a free port")?;
         self.cluster.start(node)?;
         let events = reports::subscribe(&address).context("cannot connect to a new node")?;
-        self.processes[node] = Some(Process { _proxy: proxy, events, is_frozen: false });
+        self.processes[node] =
+            Some(Process { _proxy: proxy, events, is_frozen: false, leader_log: None });
         self.stop_or_continue()
     }
 
