@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_local_cluster::free_ports;
 use kvstore_testkit::setup::{ChildGuard, eventually, program};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -55,12 +56,16 @@ impl Demo {
         self.request("POST /action", &format!("Host: {host}\r\nOrigin: http://{host}\r\n"), body)
     }
 
+    /// Returns the process id of the node with the id `node`.
+    fn pid(&self, node: usize) -> Result<i32> {
+        let directory = fs::read_dir(self.place.path())?.next().context("no directory")??.path();
+        Ok(fs::read_to_string(directory.join(format!("node-{node}/lock")))?.trim().parse()?)
+    }
+
     /// Returns the state of each node's process as `ps` shows it, such as `T` for a stopped one.
     fn process_states(&self) -> Result<String> {
-        let directory = fs::read_dir(self.place.path())?.next().context("no directory")??.path();
         let state = |node| {
-            let pid = fs::read_to_string(directory.join(format!("node-{node}/lock")))?;
-            let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim()))?;
+            let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid(node)?))?;
             stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).context("no state")
         };
         (1..=3).map(state).collect()
@@ -197,8 +202,12 @@ fn caption_explains_a_split_vote_after_a_freeze() -> Result<()> {
     page.play(&["4. Freeze"], "resets the followers' election timers")?;
     // While the requests for votes are held, both followers campaign in the same term.
     let hold = |kind| json!({ "fate": "hold", "where": { "kind": kind } });
-    let set_rules =
-        |rules| page.demo.act(&json!({ "action": "rules", "rules": rules }).to_string());
+    // The rules count as the scene's own, because it would otherwise end.
+    let set_rules = |rules: Value| {
+        let script =
+            format!("Scene.current.changes += 1; return send('rules', {{ rules: {rules} }})");
+        page.browser.run(&script)
+    };
     set_rules(json!([hold("RequestVote"), hold("PreVoteResponse")]))?;
     page.press("Freeze the leader")?;
     page.wait_for("roles() === 'frozen pre-candidate pre-candidate'")?;
@@ -298,6 +307,19 @@ fn controls_act_on_processes_links_and_history() -> Result<()> {
     page.demo.act(r#"{"action": "reset", "nodes": 3}"#)?;
     page.play(&[], "Another page")?;
     Ok(())
+}
+
+#[test]
+fn scene_ends_when_another_page_or_a_terminal_kills_a_node() -> Result<()> {
+    let page = Playground::open()?;
+    page.play(&["1. Replicate"], "all three logs are equal")?;
+    page.demo.act(r#"{"action": "kill", "node": 2}"#)?;
+    page.play(&[], "changed outside this page")?;
+
+    page.play(&["1. Replicate"], "all three logs are equal")?;
+    let pid = Pid::from_raw(page.demo.pid(2)?).context("no process id")?;
+    kill_process(pid, Signal::KILL)?;
+    page.play(&[], "changed outside this page")
 }
 
 #[test]

@@ -50,6 +50,9 @@ pub(super) struct Stage {
     /// The number of this cluster, which rises with each reset, so that the page notices a new
     /// cluster.
     number: u64,
+    /// The number of changes to this cluster. A scene that has made fewer knows that another page,
+    /// or the exit of a process, has interfered.
+    changes: u64,
     slow: u32,
     timing: DefaultTiming,
     processes: Vec<Option<Process>>,
@@ -78,6 +81,7 @@ impl Stage {
             prepare(&current_program()?, nodes, |node, _| flags(node, &proxy_ports, slow, timing))?;
         let mut stage = Self {
             number,
+            changes: 0,
             slow,
             timing,
             processes: (0..nodes).map(|_| None).collect(),
@@ -102,6 +106,10 @@ impl Stage {
 
     /// Performs an action. Fails if it does not fit the current state.
     pub(super) fn act(&mut self, action: Action) -> Result<()> {
+        let is_change = !matches!(
+            action,
+            Action::Reset(_) | Action::Travel(_) | Action::Pause | Action::Resume
+        );
         match action {
             Action::Reset(nodes) => {
                 let new = Self::start(self.number + 1, nodes, self.slow, self.timing)?;
@@ -150,6 +158,7 @@ impl Stage {
                 self.stop_or_continue()?;
             }
         }
+        self.changes += u64::from(is_change);
         Ok(())
     }
 
@@ -196,6 +205,7 @@ impl Stage {
             } else {
                 // The process has exited, for example because it was killed from a terminal.
                 self.kill(node)?;
+                self.changes += 1;
             }
             return Ok(false);
         }
@@ -232,6 +242,7 @@ impl Stage {
         });
         json!({
             "cluster": self.number,
+            "changes": self.changes,
             "is_paused": self.is_paused(),
             "conditions": conditions.collect::<Value>(),
             "network": self.network.describe(),

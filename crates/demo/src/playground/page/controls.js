@@ -269,6 +269,9 @@ let frameRequest = 0;
 function onSnapshot({ data }) {
   record(JSON.parse(data));
   if (present.cluster > Scene.current?.cluster) endScene("Another page has started a new cluster.");
+  if (present.cluster === Scene.current?.cluster && present.changes > Scene.current.changes) {
+    leaveScene("The cluster was changed outside this page, so the scene has ended.");
+  }
   if (finishedWith && finishedWith !== situationOf(present)) endScene();
   // The scene's next request discards the recent turns, so the caption must find its turn first.
   findSubject?.();

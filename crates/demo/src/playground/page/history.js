@@ -118,7 +118,7 @@ function record(snapshot) {
   updateFeeds(snapshot);
   const { cluster, is_paused, network, requests, downloader } = snapshot, nodes = nodesOf(snapshot);
   for (const [index, term, command] of snapshot.commands) commands.set(`${index} ${term}`, command);
-  present = { cluster, is_paused, network, requests, downloader, nodes, votes };
+  present = { cluster, changes: snapshot.changes, is_paused, network, requests, downloader, nodes, votes };
   if (is_paused && moments.length) return;
   // Count only the time in which the cluster ran.
   const previous = moments.at(-1), receivedAt = clock();

@@ -29,12 +29,15 @@ class Scene {
   static current = null;
   // The number of the cluster that this scene has started.
   cluster = Infinity;
+  // The number of changes to that cluster that this scene has asked for.
+  changes = 0;
   // Called with each snapshot.
   check = () => {};
   // Called when the button for the next step is clicked.
   proceed = () => {};
 
   async act(action, fields) {
+    this.changes += 1;
     await send(action, fields);
     // Another scene may have started meanwhile.
     await this.until(() => true);
