@@ -126,6 +126,12 @@ window.faultsOfHistory = () => {
     .flatMap((faultsOf) => [...faultsOf(moment, isNew, reads)])))];
 };
 
+// Returns the target that a click in the middle of `target` would select.
+window.targetAt = (target) => {
+  const { x, y, width, height } = all(`[data-target="${target}"]`)[0].getBoundingClientRect();
+  return document.elementFromPoint(x + width / 2, y + height / 2).dataset.target ?? "";
+};
+
 // The next two functions return whether they have found something to click.
 window.press = (label) => {
   const button = all("button:enabled:not([hidden])").find((one) => one.textContent === label);

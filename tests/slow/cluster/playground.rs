@@ -437,7 +437,11 @@ fn dropped_message_never_reaches_its_node() -> Result<()> {
     ))?;
     let Value::Object(fields) = &message["fields"] else { bail!("no fields: {message}") };
 
-    page.point_at(&format!("message {}", message["id"]))?;
+    let target = format!("message {}", message["id"]);
+    page.wait_for(&format!("targetAt({target:?}).startsWith('link')"))?;
+    page.press("Pause")?;
+    page.wait_for(&format!("targetAt({target:?}).startsWith('message')"))?;
+    page.point_at(&target)?;
     page.wait_for("present.is_paused && textOf('fields').includes('last_log_index')")?;
     page.press("Drop")?;
     page.wait_for("byId('choose').selectedOptions[0].text.endsWith('(gone)')")?;

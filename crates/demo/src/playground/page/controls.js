@@ -71,8 +71,8 @@ function describeLink(moment, node, other) {
   };
 }
 
-// Describes a message in the same form. It may have arrived before the cluster could be paused, in
-// which case its fields come from the history.
+// Describes a message in the same form. It may have arrived or been dropped since it was selected,
+// in which case its fields come from the history.
 function describeMessage(moment, id) {
   const find = ({ network }) => network.messages.find((candidate) => candidate.id === id);
   const message = find(moment) ?? find(moments.findLast(find) ?? moment);
@@ -147,6 +147,7 @@ function drawPlayground() {
   if (subject && subject.node !== inspected) inspect(subject.node);
   drawSelection(moment);
   drawMoment(moment, selected);
+  byId("overlay").classList.toggle("paused", present.is_paused);
   drawTime(moment);
   // A scene's rules outlive it if the page is reloaded.
   byId("leave").hidden = !Scene.current && !present.network.has_rules;
@@ -203,9 +204,7 @@ function inspect(node) {
   isDirty = true;
 }
 
-// A message would arrive before its fields could be read, so selecting it pauses the cluster.
 function select(target) {
-  if (target?.startsWith("message") && !present.is_paused) send("pause");
   if (target?.startsWith("node")) {
     findSubject = null;
     inspect(Number(target.split(" ")[1]));

@@ -362,7 +362,7 @@ const SCENES = [
   { title: "9. Stale read", nodes: 3, play: staleRead },
   { title: "10. Slow client", nodes: 3, play: slowClient },
 ];
-const INVITATION = "Choose a scene, or click a node, a link or a message.";
+const INVITATION = "Choose a scene, or click a node or a link. Pause to click a message.";
 const RULES_REMAIN = "An unfinished scene still drops or holds messages. Press Leave the scene.";
 
 // Shows a caption, and the `button` for the next step if there is one. `subject` finds the turn that
