@@ -26,7 +26,8 @@ impl Node {
                 self.bus.connections.warn_of_unauthenticated(warning!("rejected a request: {why}"));
                 HttpResponse::line(403, &why)
             }
-            HttpRoute::View(Some(login)) if !is_admitted => {
+            // A wrong password is rejected even if the certificate would have been enough.
+            HttpRoute::View(Some(login)) if !self.replica.authorizer().is_open() => {
                 return self.replica.log_in_viewer(
                     now,
                     ClientConnection(id.to_u64()),
