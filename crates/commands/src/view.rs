@@ -40,7 +40,8 @@ struct ViewProxy {
     /// The `Authorization` header for the login of `--user`.
     login: Option<String>,
     /// The endpoints from the command line. They are tried in order when a request names no node.
-    nodes: Vec<String>,
+    /// One that fails moves to the end, so that a frozen node does not delay every request.
+    nodes: Mutex<Vec<String>>,
     /// The HTTP origin at which the proxy serves the live view page. Browsers let no other origin
     /// read the event streams.
     origin: String,
@@ -70,6 +71,7 @@ pub(crate) fn open(
     let login = user.map(|(name, password)| {
         format!("Basic {}", STANDARD.encode([name.as_bytes(), password.expose()].join(&b':')))
     });
+    let nodes = Mutex::new(nodes);
     let proxy =
         Arc::new(ViewProxy { credential, login, nodes, origin, owners, streams: Mutex::default() });
     if proxy.is_login_rejected() {
@@ -90,11 +92,16 @@ fn listen() -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 impl ViewProxy {
+    /// Returns the endpoints in the order in which to try them.
+    fn nodes(&self) -> Vec<String> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Returns whether the first node that responds rejects the login of `--user`.
     fn is_login_rejected(&self) -> bool {
         let Some(login) = &self.login else { return false };
         let request = kvstore_http::get("localhost", "/", &[("authorization", login.as_str())]);
-        let response = self.nodes.iter().find_map(|node| self.ask(node, &request).ok());
+        let response = self.nodes().iter().find_map(|node| self.ask(node, &request).ok());
         response.is_some_and(|(status_line, _)| status_line.starts_with(b"HTTP/1.1 401 "))
     }
 
@@ -133,7 +140,7 @@ impl ViewProxy {
         }
         match (node, request.node) {
             (Some(node), _) => self.pass_on(&[node], &request.text, browser),
-            (None, None) => self.pass_on(&self.nodes, &request.text, browser),
+            (None, None) => self.pass_on(&self.nodes(), &request.text, browser),
             (None, Some(node)) => match self.stream_address(node) {
                 Ok(address) => {
                     let location = format!("http://{address}{}", request.target);
@@ -187,6 +194,10 @@ impl ViewProxy {
         let mut response = Err(io::Error::other("the name has no address"));
         for address in node.to_socket_addrs()? {
             response = response.or_else(|_| send(&address, self.credential.dial(node)?, request));
+        }
+        if response.is_err() {
+            let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+            nodes.sort_by_key(|other| other == node);
         }
         response
     }

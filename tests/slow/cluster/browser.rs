@@ -436,6 +436,26 @@ fn stream_that_reconnects_to_another_node_does_not_revive_the_dead_one() -> Resu
     Ok(())
 }
 
+#[test]
+fn view_proxy_passes_over_a_frozen_endpoint_and_the_page_waits_for_it() -> Result<()> {
+    let browser = Browser::open()?;
+    let (cluster, files) = secured(3)?;
+    stop(&cluster, 0)?;
+    let ports = [0, 1].map(|node| cluster.port(node).to_string()).join(",");
+    let _view = visit_proxy(&browser, &ports, files.path(), &[])?;
+    browser.wait_until("stateOf(2)")?;
+    // Node 1 could respond again, so the stream would lead to it if it were still asked first.
+    cluster.signal(0, Signal::CONT)?;
+    let sentence = browser.run(
+        "for (const stream of streams.values()) stream.close();
+         feeds.clear();
+         Stream.follow(HOME_URL);
+         return overview()[1]",
+    )?;
+    assert_eq!(sentence, "Connecting to the nodes …");
+    browser.wait_until("feeds.get(2)?.stream.url === HOME_URL").map(drop)
+}
+
 /// Restarts the only node of `cluster` so that it sets the root password, and waits until it has.
 fn set_root_password(cluster: &mut Cluster, password: &str) -> Result<()> {
     kill(cluster, 0)?;

@@ -58,6 +58,7 @@ async function rejectionAt(url) {
 // connection, and another cluster may take over the address. Only a state says whose events they are.
 class Stream {
   static follow(url) { if (!streams.has(url)) streams.set(url, new Stream(url)); }
+  hasFailed = false;
   constructor(url) { this.url = url; this.open(); }
   open() {
     // Other nodes may also require the browser's client certificate.
@@ -69,6 +70,7 @@ class Stream {
       const isRejected = source.readyState === EventSource.CLOSED;
       // The browser's own reconnection would ask for the steps after the last one, even of another node.
       source.close();
+      this.hasFailed = true;
       for (const feed of feeds.values()) if (feed.stream === this) feed.updatedAt = -Infinity;
       isDirty = true;
       this.rejection = isRejected ? await rejectionAt(this.url).catch(() => null) : null;
@@ -134,6 +136,7 @@ const areLinked = (a, b) => {
 function overview() {
   const reports = fresh();
   const rejection = [...streams.values()].find((stream) => stream.rejection)?.rejection;
+  if (!feeds.size && !streams.get(HOME_URL)?.hasFailed) return ["", "Connecting to the nodes …"];
   if (!reports.length) return ["bad", rejection ?? "Cannot reach any node. Retrying …"];
   const waiting = reports.find((state) => !state.cluster);
   if (waiting && !reports.some((state) => state.cluster)) return ["warn", `There is no cluster yet: ${waiting.waiting_for}.`];
