@@ -513,6 +513,17 @@ fn view_forgets_the_elections_of_a_cluster_that_another_has_replaced() -> Result
 }
 
 #[test]
+fn view_of_a_restarted_node_does_not_deny_the_earlier_elections() -> Result<()> {
+    let browser = Browser::open()?;
+    let mut cluster = bootstrapped(3)?;
+    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    cluster.start(0)?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    browser.wait_until("stateOf(1)?.term > 0")?;
+    browser.wait_for_text("choice", "have no record of an election").map(drop)
+}
+
+#[test]
 fn rate_counts_log_entries_and_says_so() -> Result<()> {
     let browser = Browser::open()?;
     let cluster = bootstrapped(1)?;

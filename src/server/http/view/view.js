@@ -575,7 +575,7 @@ function drawElections() {
   if (!election) {
     fill(byId("steps"));
     fill(byId("accuracy"));
-    return fill(byId("choice"), "No elections yet. Kill the leader to see one.");
+    return fill(byId("choice"), "The nodes that respond have no record of an election. Kill the leader to see one.");
   }
   const pick = ({ key, title }) => {
     const button = html("button", { "aria-pressed": key === election.key }, title);
