@@ -69,7 +69,9 @@ function* faultsOfNodes(moment, isNew, reads) {
     if (role === "leader" && votersOf(moment, id, term).length < half) {
       yield `node ${id} leads term ${term} without a majority of votes`;
     }
-    if (nodes.filter((node) => mayStore(node, commit, termAt(state, commit))).length < half) {
+    // Each node writes the first entry by itself when the cluster is bootstrapped.
+    const stores = (node) => commit <= 1 || mayStore(node, commit, termAt(state, commit));
+    if (nodes.filter(stores).length < half) {
       yield `node ${id} has committed entry ${commit}, which no majority stores`;
     }
     const downloads = downloader?.node === id ? downloader.requests : 0;

@@ -114,7 +114,7 @@ impl Playground {
     }
 
     /// Presses each button in turn, and waits for a caption that contains `caption`. Fails if the
-    /// page then needs to be scrolled, or if any moment so far breaks the order of cause and effect.
+    /// page then needs to be scrolled, or if any moment so far shows an effect before its cause.
     fn play(&self, buttons: &[&str], caption: &str) -> Result<()> {
         buttons.iter().try_for_each(|label| self.press(label))?;
         self.wait_for(&format!("textOf('caption').includes({caption:?})"))?;

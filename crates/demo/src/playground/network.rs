@@ -8,7 +8,7 @@
 //! but not their handshakes, so it carries messages again as soon as it is healed.
 //!
 //! A node's live view shows no keys or values, so the network notes the command of each entry that
-//! it carries. A leader without followers sends nothing, so the client adds its own writes.
+//! it carries. A leader without followers sends nothing, so the stage adds the client's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, Receiver, SyncSender};

@@ -176,6 +176,16 @@ fn viewer_receives_each_step_once_and_never_times_out_as_idle() {
 }
 
 #[test]
+fn viewer_asks_for_the_state_by_sending_a_byte() {
+    let (mut world, mut client) = watched();
+    world.settle();
+    assert!(!world.node(1).bus.http.is_state_wanted);
+    client.send_bytes(b"\n");
+    world.settle();
+    assert!(world.node(1).bus.http.is_state_wanted);
+}
+
+#[test]
 fn viewer_that_does_not_read_has_limited_output_and_is_closed() {
     let (mut world, _client) = watched();
     let state = "x".repeat(10 << 10);
