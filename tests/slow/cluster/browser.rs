@@ -452,7 +452,7 @@ fn view_proxy_passes_over_a_frozen_endpoint_and_the_page_waits_for_it() -> Resul
          Stream.follow(HOME_URL);
          return overview()[1]",
     )?;
-    assert_eq!(sentence, "Connecting to the nodes …");
+    assert_eq!(sentence, "Connecting …");
     browser.wait_until("feeds.get(2)?.stream.url === HOME_URL").map(drop)
 }
 
@@ -520,7 +520,7 @@ fn view_of_a_restarted_node_does_not_deny_the_earlier_elections() -> Result<()> 
     cluster.start(0)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_until("stateOf(1)?.term > 0")?;
-    browser.wait_for_text("choice", "have no record of an election").map(drop)
+    browser.wait_for_text("choice", "No election is known").map(drop)
 }
 
 #[test]

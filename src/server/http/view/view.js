@@ -58,7 +58,6 @@ async function rejectionAt(url) {
 // connection, and another cluster may take over the address. Only a state says whose events they are.
 class Stream {
   static follow(url) { if (!streams.has(url)) streams.set(url, new Stream(url)); }
-  hasFailed = false;
   constructor(url) { this.url = url; this.open(); }
   open() {
     // Other nodes may also require the browser's client certificate.
@@ -136,7 +135,7 @@ const areLinked = (a, b) => {
 function overview() {
   const reports = fresh();
   const rejection = [...streams.values()].find((stream) => stream.rejection)?.rejection;
-  if (!feeds.size && !streams.get(HOME_URL)?.hasFailed) return ["", "Connecting to the nodes …"];
+  if (!feeds.size && !streams.get(HOME_URL)?.hasFailed) return ["", "Connecting …"];
   if (!reports.length) return ["bad", rejection ?? "Cannot reach any node. Retrying …"];
   const waiting = reports.find((state) => !state.cluster);
   if (waiting && !reports.some((state) => state.cluster)) return ["warn", `There is no cluster yet: ${waiting.waiting_for}.`];
@@ -575,7 +574,7 @@ function drawElections() {
   if (!election) {
     fill(byId("steps"));
     fill(byId("accuracy"));
-    return fill(byId("choice"), "The nodes that respond have no record of an election. Kill the leader to see one.");
+    return fill(byId("choice"), "No election is known. Kill the leader to see one.");
   }
   const pick = ({ key, title }) => {
     const button = html("button", { "aria-pressed": key === election.key }, title);
