@@ -4,7 +4,10 @@
 //! names its program.
 
 use kvstore_client::{AuthError, Error, StoreError};
-use kvstore_protocol::client::{ADDRESS_ADVICE, FORCE_ADVICE};
+use kvstore_protocol::client::{ADDRESS_ADVICE, FORCE_ADVICE, NAMED_SESSIONS_ADVICE};
+
+/// The commands that follow [`NAMED_SESSIONS_ADVICE`].
+pub(crate) const SESSIONS_HINT: &str = " (`kv_client session list`, `kv_client session close ID`)";
 
 /// Returns the message of `error`, followed by the flags or commands that can fix it.
 pub fn with_hint(error: &Error) -> String {
@@ -34,6 +37,7 @@ fn hint(error: &Error) -> &'static str {
         Error::Rejected { message, .. } if message.contains(ADDRESS_ADVICE) => {
             " (--address HOST:PORT)"
         }
+        Error::Rejected { message, .. } if message.contains(NAMED_SESSIONS_ADVICE) => SESSIONS_HINT,
         Error::DifferentClusters { .. } => " (see `kv_client status`)",
         Error::MembersMoved => {
             ": check `member list`, and repeat the command if you still want this change"

@@ -6,6 +6,8 @@ use kvstore_protocol::client::{
 };
 use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
 
+use crate::errors::SESSIONS_HINT;
+
 /// Returns the warnings that `status` lists, and those that follow from its other fields.
 #[must_use]
 pub fn of(status: &NodeStatus) -> Vec<Warning> {
@@ -22,7 +24,7 @@ pub fn of(status: &NodeStatus) -> Vec<Warning> {
         if let Some(usage) = usage.filter(|usage| usage.used >= usage.limit - usage.limit / 4) {
             let message = format!(
                 "the named sessions use over three quarters of their limit of {} {unit}: \
-                 {NAMED_SESSIONS_ADVICE}",
+                 {NAMED_SESSIONS_ADVICE}{SESSIONS_HINT}",
                 usage.limit
             );
             warn(WarningKind::Sessions, message);

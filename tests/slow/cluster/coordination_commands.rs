@@ -209,7 +209,7 @@ fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
         (&too_many, 4, "too_many_operations", "12288"),
         (&too_large, 4, "too_large", "too large"),
         ("txn|--if|version(a) >= 1|--then|put a 1", 2, "usage", "--if number 1: the operator"),
-        ("txn|--then|put a 1|--else|put a", 2, "usage", "--else 'put a': put takes"),
+        ("txn|--then|put a 1|--else|put a", 2, "usage", "--else number 1: put takes"),
     ] {
         let ended = kv_json(&cluster, arguments)?;
         let is_specific = ended.json()["error"] == error && ended.stderr.contains(words);

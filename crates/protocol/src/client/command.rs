@@ -31,8 +31,8 @@ pub const SESSION_LIFETIME: Duration = Duration::from_secs(600);
 /// after its last write, in cluster time.
 pub const SESSION_GRACE: Duration = Duration::from_secs(30);
 /// The end of each message about a table of named sessions that is full, or nearly so.
-pub const NAMED_SESSIONS_ADVICE: &str = "a named session never expires, so close those that no \
-     client will retry (`kv_client session list`, `kv_client session close ID`)";
+pub const NAMED_SESSIONS_ADVICE: &str =
+    "a named session never expires, so close those that no client will retry";
 
 /// A write operation, with the client id and sequence number that ensure it is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -310,7 +310,7 @@ fn new_named_session_at_the_limit_fails_without_a_retry_until_one_is_closed() {
     let Applied::Rejected(RequestError::NoSpace(message)) = applier.put(&named("three"), 1) else {
         panic!()
     };
-    assert!(message.contains("session close"), "{message}");
+    assert!(message.contains("close those"), "{message}");
     assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
     assert_eq!(applier.put(&named("three"), 1), done(3));
 }

@@ -63,7 +63,7 @@ fn named_sessions_over_the_limit_are_rejected() -> Result<()> {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
                     ResponseBody::Error(RequestError::NoSpace(message))
-                        if message.contains("session close") =>
+                        if message.contains("close those") =>
                     {
                         rejected += 1
                     }
