@@ -4,9 +4,13 @@
 use std::fmt;
 use std::sync::Arc;
 
+use encoding_rs::UTF_16BE;
 use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
-use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
+use x509_parser::asn1_rs::Tag;
+use x509_parser::prelude::{
+    ASN1Time, AttributeTypeAndValue, FromDer, X509Certificate, X509Version,
+};
 use x509_parser::public_key::PublicKey;
 
 /// How long before a certificate expires the warnings start: 30 days.
@@ -78,8 +82,7 @@ impl Certificate {
         let path_length =
             parsed.basic_constraints().ok()?.and_then(|basic| basic.value.path_len_constraint);
         let purposes = parsed.extended_key_usage().ok()?.map(|usage| usage.value);
-        let common_name =
-            parsed.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let common_name = parsed.subject().iter_common_name().last().and_then(text_of);
         Some(Self {
             der: der.clone().into_owned(),
             subject: shorten(parsed.subject().to_string()),
@@ -155,6 +158,24 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Some(certificate),
         _ => None,
+    }
+}
+
+/// Decodes a part of a name, in any of the string types that X.509 allows. Returns `None` if it is
+/// damaged or not a string.
+pub(super) fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.as_slice();
+    match attribute.attr_value().tag() {
+        Tag::BmpString => {
+            UTF_16BE.decode_without_bom_handling_and_without_replacement(bytes).map(String::from)
+        }
+        Tag::UniversalString => {
+            let (chars, []) = bytes.as_chunks() else { return None };
+            chars.iter().map(|code| char::from_u32(u32::from_be_bytes(*code))).collect()
+        }
+        // OpenSSL also reads this type as Latin-1.
+        Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
+        _ => attribute.as_str().ok().map(str::to_owned),
     }
 }
 

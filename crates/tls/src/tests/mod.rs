@@ -1,8 +1,8 @@
 use std::assert_matches;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, PKCS_ED25519, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, DnValue, ExtendedKeyUsagePurpose,
+    IsCa, KeyPair, PKCS_ED25519, date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -92,6 +92,21 @@ fn handshake_identifies_both_peers_with_any_chunk_size() {
         shake_hands(&mut ends, step).unwrap();
         assert!(ends.iter().all(Tls::may_seal) && ends[0].peer_serves(ADDRESS));
         assert_eq!(ends[1].identify().unwrap().user.as_deref(), Some("alice"));
+    }
+}
+
+#[test]
+fn common_name_is_the_user_in_every_string_type() {
+    let ca = TestCa::new();
+    for (name, user) in [
+        (DnValue::BmpString("jürgen".try_into().unwrap()), "jürgen"),
+        (DnValue::UniversalString("jürgen".try_into().unwrap()), "jürgen"),
+        (DnValue::TeletexString("alice".try_into().unwrap()), "alice"),
+        (DnValue::PrintableString("alice".try_into().unwrap()), "alice"),
+    ] {
+        let pem = ca.issue_with("", &[], |it| it.distinguished_name.push(DnType::CommonName, name));
+        let [_, node] = connect(&ca.credential(Role::Client, &pem), &ca.node(HOST));
+        assert_eq!(node.identify().unwrap().user.as_deref(), Some(user));
     }
 }
 
