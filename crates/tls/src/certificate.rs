@@ -13,6 +13,8 @@ use x509_parser::prelude::{
 };
 use x509_parser::public_key::PublicKey;
 
+use super::revoked::IssuerName;
+
 /// How long before a certificate expires the warnings start: 30 days.
 pub const NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 /// The most characters of a name that a message quotes. An unauthenticated peer can send names of
@@ -51,6 +53,8 @@ pub struct Certificate {
     pub(super) der: CertificateDer<'static>,
     pub(super) subject: String,
     pub(super) issuer: String,
+    /// The whole name of the issuer, in the form in which revocation lists are compared with it.
+    pub(super) issuer_name: IssuerName,
     /// The subject's common name, unless it is missing or empty. If there are several, the last.
     pub common_name: Option<Arc<str>>,
     /// The serial number, in hexadecimal without leading zeros.
@@ -87,6 +91,7 @@ impl Certificate {
             der: der.clone().into_owned(),
             subject: shorten(parsed.subject().to_string()),
             issuer: shorten(parsed.issuer().to_string()),
+            issuer_name: IssuerName::new(parsed.issuer()),
             common_name: common_name.filter(|name| !name.is_empty()).map(Arc::from),
             serial: serial_text(parsed.raw_serial()),
             begins: parsed.validity().not_before.timestamp(),

@@ -401,7 +401,7 @@ impl Loaded {
                 verifier.cas = Arc::new(cas);
             }
             Part::Revocations => {
-                Arc::make_mut(&mut self.verifier).revoked = revoked::read_serials(&files[0])?.into()
+                Arc::make_mut(&mut self.verifier).revoked = revoked::read(&files[0])?.into()
             }
             Part::Certificate if self.verifier.policy.role == Role::Client => {
                 self.certificate = Some(certificate(Side::Client)?);

@@ -7,14 +7,16 @@ use rustls::Connection;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::{Certificate, Side};
+use super::revoked::IssuerName;
 use super::{Credential, HandshakeState, Tls, host_of, unix_now};
 
 /// The names in the certificates that a peer has presented.
 #[derive(Debug)]
 pub(super) struct PeerNames {
     common_name: Option<Arc<str>>,
-    /// The serial number of the peer's certificate, followed by those of the presented CAs.
-    serials: Vec<String>,
+    /// The issuer and serial number of the peer's certificate, followed by those of the presented
+    /// CAs.
+    serials: Vec<(IssuerName, String)>,
 }
 
 impl Tls {
@@ -34,7 +36,7 @@ impl Tls {
         self.recheck()?;
         let account = match &peer.common_name {
             Some(name) => Account::of_user(name),
-            None => Account::named(&format!("certificate/{}", peer.serials[0])),
+            None => Account::named(&format!("certificate/{}", peer.serials[0].1)),
         };
         let user = if verifier.policy.names_users { peer.common_name.clone() } else { None };
         Ok(Certified { account, user })
@@ -59,7 +61,7 @@ impl Tls {
             return Err("the revocation list has changed during the handshake");
         }
         match self.peer_names() {
-            Some(peer) if peer.serials.iter().any(|serial| revoked.contains(serial)) => {
+            Some(peer) if peer.serials.iter().any(|(ca, serial)| revoked.contains(ca, serial)) => {
                 Err("the certificate was revoked")
             }
             _ => Ok(()),
@@ -115,7 +117,7 @@ impl Tls {
             let common_name = chain.first()?.common_name.clone();
             Some(PeerNames {
                 common_name,
-                serials: chain.into_iter().map(|one| one.serial).collect(),
+                serials: chain.into_iter().map(|one| (one.issuer_name, one.serial)).collect(),
             })
         };
         self.peer_names.get_or_init(read).as_ref()

@@ -1,7 +1,6 @@
 //! Decides whether a peer's certificate is accepted, on behalf of `rustls`.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -13,6 +12,7 @@ use rustls::{
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::certificate::{Certificate, Side, has_unsupported_rsa_key, parse};
+use super::revoked::Revoked;
 use super::trust::{TrustedCas, Untrusted};
 use super::{Policy, Role, provider, seconds};
 
@@ -51,8 +51,7 @@ pub(super) struct Verifier {
     /// The names of the CAs in the CA file. A listener sends them to each client, which uses them
     /// to select its certificate. Empty if there is no CA file.
     pub(super) subjects: Vec<DistinguishedName>,
-    /// The revoked serial numbers.
-    pub(super) revoked: Arc<BTreeSet<String>>,
+    pub(super) revoked: Arc<Revoked>,
 }
 
 impl Verifier {
@@ -90,9 +89,8 @@ impl Verifier {
             _ => return Err(too_long()),
         };
         self.cas.verify(side, leaf, between, now)?;
-        if let Some(revoked) =
-            [leaf].into_iter().chain(presented).find(|one| self.revoked.contains(&one.serial))
-        {
+        let is_revoked = |one: &&Certificate| self.revoked.contains(&one.issuer_name, &one.serial);
+        if let Some(revoked) = [leaf].into_iter().chain(presented).find(is_revoked) {
             let message = format!("{revoked} was revoked: use another certificate");
             return Err(Untrusted { error: CertificateError::Revoked, message });
         }

@@ -6,9 +6,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_tls::{Credential, CredentialFiles};
+use rcgen::{Issuer, KeyPair};
 
 use crate::setup::{program, run};
-use crate::test_ca::TestCa;
+use crate::test_ca::revocation_list;
 
 /// The name of the revocation list in a directory of certificates.
 pub const REVOCATION_LIST: &str = "revoked.crl";
@@ -33,14 +34,15 @@ pub fn issue(directory: &Path, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the revocation list with one of the current certificates of `names`. Servers do not
-/// check its signature.
+/// Replaces the revocation list with one of the current certificates of `names`.
 pub fn revoke(directory: &Path, names: &[&str]) -> Result<()> {
     let serial = |name: &&str| {
         Ok(credential(directory, name)?.certificate().context("no certificate")?.serial)
     };
     let serials = names.iter().map(serial).collect::<Result<Vec<_>>>()?;
-    let list = TestCa::new().revocation_list(&Vec::from_iter(serials.iter().map(String::as_str)));
+    let read = |file| fs::read_to_string(directory.join(file));
+    let ca = Issuer::from_ca_cert_pem(&read("ca.crt")?, KeyPair::from_pem(&read("ca.key")?)?)?;
+    let list = revocation_list(&ca, &Vec::from_iter(serials.iter().map(String::as_str)));
     Ok(fs::write(directory.join(REVOCATION_LIST), list)?)
 }
 

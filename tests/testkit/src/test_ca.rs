@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use kvstore_tls::{Credential, Policy, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams,
     SerialNumber, date_time_ymd,
 };
 
@@ -104,27 +104,32 @@ impl TestCa {
 
     /// Returns a revocation list in PEM format, with these hexadecimal serial numbers.
     pub fn revocation_list(&self, serials: &[&str]) -> String {
-        let this_update = date_time_ymd(2020, 1, 1);
-        let revoke = |serial: &&str| {
-            let digits = format!("{serial:0>40}");
-            let bytes =
-                (0..40).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
-            let serial_number = Vec::from_iter(bytes).into();
-            RevokedCertParams {
-                serial_number,
-                revocation_time: this_update,
-                reason_code: None,
-                invalidity_date: None,
-            }
-        };
-        let list = CertificateRevocationListParams {
-            this_update,
-            next_update: date_time_ymd(2090, 1, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: serials.iter().map(revoke).collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        list.signed_by(&self.0).unwrap().pem().unwrap()
+        revocation_list(&self.0, serials)
     }
+}
+
+/// Returns a revocation list of `issuer` in PEM format, with these hexadecimal serial numbers.
+pub fn revocation_list(issuer: &Issuer<'_, KeyPair>, serials: &[&str]) -> String {
+    let this_update = date_time_ymd(2020, 1, 1);
+    let revoke = |serial: &&str| {
+        let digits = format!("{serial:0>40}");
+        let bytes =
+            (0..40).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+        let serial_number = Vec::from_iter(bytes).into();
+        RevokedCertParams {
+            serial_number,
+            revocation_time: this_update,
+            reason_code: None,
+            invalidity_date: None,
+        }
+    };
+    let list = CertificateRevocationListParams {
+        this_update,
+        next_update: date_time_ymd(2090, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: serials.iter().map(revoke).collect(),
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    list.signed_by(issuer).unwrap().pem().unwrap()
 }

@@ -301,6 +301,51 @@ fn revocation_applies_in_both_directions_and_no_damaged_file_undoes_or_delays_it
 }
 
 #[test]
+fn revocation_applies_only_to_the_ca_that_its_list_names_in_any_encoding() {
+    let named = |name: DnValue| {
+        TestCa::with(|params| params.distinguished_name.push(DnType::CommonName, name))
+    };
+    let [ca, other] = ["our ca", "other ca"].map(|name| named(name.into()));
+    let node = OnDisk::new(Role::Node, &ca, &ca.issue("node", &[HOST]));
+    let pem = ca.issue("peer", &[HOST]);
+    let [_, open] = connect(&ca.credential(Role::Client, &pem), &node.credential);
+    let recoded = named(DnValue::BmpString("Our  CA".try_into().unwrap()));
+    for (issuer, why) in [(&other, ""), (&ca, "was revoked"), (&recoded, "was revoked")] {
+        node.replace("crl", &issuer.revocation_list(&[&serial(&pem)]));
+        assert_verdicts(&verdicts(&ca, &node.credential, &pem), [why; 2]);
+        assert_eq!(open.recheck().is_ok(), why.is_empty());
+    }
+}
+
+#[test]
+fn indirect_revocation_list_applies_to_every_ca() {
+    let time = date_time_ymd(2020, 1, 1);
+    let entry = rcgen::RevokedCertParams {
+        serial_number: 7.into(),
+        revocation_time: time,
+        reason_code: Some(rcgen::RevocationReason::KeyCompromise),
+        invalidity_date: None,
+    };
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: time,
+        next_update: date_time_ymd(2090, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![entry],
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    let ca = TestCa::new();
+    let other = intermediate(&ca, "other", |_| {}).client("alice").certificate().unwrap();
+    let is_revoked = |der: &[u8]| revoked::read(der).unwrap().contains(&other.issuer_name, "7");
+    let mut der = list.signed_by(&ca.0).unwrap().der().to_vec();
+    assert!(!is_revoked(&der));
+    // `rcgen` cannot name an entry's issuer (2.5.29.29), so rename its reason (2.5.29.21).
+    let oid = der.windows(5).position(|bytes| bytes == [6, 3, 85, 29, 21]).unwrap();
+    der[oid + 4] = 29;
+    assert!(is_revoked(&der));
+}
+
+#[test]
 fn open_connection_fails_its_recheck_after_its_revocation_or_the_removal_of_a_ca() {
     let ca = TestCa::new();
     let other = TestCa::new();
