@@ -1,4 +1,4 @@
-//! Locks and elections whose watch has fallen behind the history.
+//! Locks, elections and mirrors whose watch has fallen behind the history.
 
 use std::assert_matches;
 use std::thread;
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Rejection, Revision};
 use kvstore_protocol::client::{
-    OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
-    TxnResult,
+    Event, EventKind, OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError,
+    ResponseBody, StoreError, TxnResult,
 };
 
 use crate::fake_node::{FakeNode, Reaction, reject, written};
@@ -88,13 +88,44 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
 }
 
 #[test]
+fn mirror_takes_the_events_of_its_watch_while_it_waits_for_a_page() {
+    let pair = |revision, value: Vec<u8>| {
+        KeyValue::new("c/key".into(), value.into()).with_mod_revision(Revision(revision))
+    };
+    // The one event uses all of the watch's credit, and the page comes only once there is more.
+    let (mut watch, mut read, mut has_credit) = (0, None, false);
+    let node = FakeNode::alone(Box::new(move |request| {
+        let mut frames = Vec::new();
+        match request.body {
+            RequestBody::Watch { credit, .. } => {
+                (watch, has_credit) = (request.id, read.is_some() && credit > 0);
+                frames.push((watch, ResponseBody::WatchCreated { oldest: Revision(1) }));
+            }
+            RequestBody::Range { .. } if read.replace(request.id).is_none() => {
+                let events = vec![Event::new(EventKind::Put, pair(11, vec![0; 1 << 20]), None)];
+                frames.push((watch, ResponseBody::Events { events, complete: Revision(11) }));
+            }
+            RequestBody::WatchCredit { .. } => has_credit = true,
+            _ => {}
+        }
+        if let Some(read) = read.filter(|_| has_credit) {
+            frames.push((read, ResponseBody::Range(range_of(vec![pair(11, vec![0; 1 << 20])]))));
+        }
+        Reaction::Send(if read.is_some() { 11 } else { 10 }, frames)
+    }));
+    let mirror = client_of(&node).with_timeout(LONG / 10).mirror("c/").unwrap();
+    let snapshot = mirror.snapshot().unwrap();
+    assert_eq!((snapshot.revision(), snapshot.pairs().len()), (Revision(11), 1));
+}
+
+#[test]
 fn observer_reads_the_candidates_after_a_compaction_and_repeats_no_leader() {
     let leader = |created: u64| {
-        KeyValue::new(format!("job/{created}").into(), "".into())
+        KeyValue::new(format!("job/{created:x}").into(), "".into())
             .with_create_revision(Revision(created))
             .with_mod_revision(Revision(created))
             .with_version(1)
-            .with_lease(LeaseId(7))
+            .with_lease(LeaseId(created.cast_signed()))
     };
     // Each failed watch moves the store ten revisions on. The leader changes only with the second.
     let mut revision = 10;

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{
     ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term,
 };
-use kvstore_local_cluster::free_ports;
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use kvstore_protocol::client::{
     DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range,
     RangeEnd, RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName,
@@ -26,6 +27,8 @@ use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 pub(crate) enum Reaction {
     /// Responds with this body. The number is both the revision and the applied index.
     Respond(u64, ResponseBody),
+    /// Sends these frames, each for the request with its id, at this revision.
+    Send(u64, Vec<(u64, ResponseBody)>),
     /// Sends no response.
     Ignore,
     /// Closes this connection, and every other one at its next frame, like a dying process.
@@ -116,6 +119,15 @@ impl FakeNode {
         FakeNode::cluster_that_says(&response, vec![script]).remove(0)
     }
 
+    /// Waits for a request that satisfies `is_wanted`, and discards the earlier ones.
+    #[track_caller]
+    pub(crate) fn expect(&self, what: &str, is_wanted: impl Fn(&RequestBody) -> bool) {
+        let began = Instant::now();
+        let next = || self.requests.recv_timeout(TIMEOUT.saturating_sub(began.elapsed())).ok();
+        let mut requests = std::iter::from_fn(next);
+        assert!(requests.any(|request| is_wanted(&request.body)), "the node did not get {what}");
+    }
+
     fn start(
         id: NodeId,
         listener: TcpListener,
@@ -199,6 +211,11 @@ fn serve(
                 match reaction {
                     Reaction::Respond(revision, body) => {
                         out.put(&response_frame(id, revision, body))
+                    }
+                    Reaction::Send(revision, frames) => {
+                        for (id, body) in frames {
+                            out.put(&response_frame(id, revision, body));
+                        }
                     }
                     Reaction::Ignore => continue,
                     Reaction::StopReading => loop {

@@ -1,6 +1,9 @@
 //! A local copy of the keys with one prefix, which the client's thread keeps current with a watch.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use async_task::Task;
@@ -323,7 +326,8 @@ async fn load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, AsyncW
 /// Loads `keys` without reading the past, which a busy store may compact faster than the pages arrive.
 ///
 /// The watch begins first, and each page is read at the latest revision. Applying all the watch's
-/// events up to the last page's revision then corrects every key that has changed meanwhile.
+/// events up to the last page's revision then corrects every key that has changed meanwhile. A page
+/// undoes no event that was applied before it was requested, because the read is linearizable.
 async fn try_load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, AsyncWatcher)> {
     let mut watcher = client.watch(keys.clone(), WatchOptions::default()).await?;
     let pairs = RedBlackTreeMapSync::new_sync();
@@ -334,7 +338,8 @@ async fn try_load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, As
     let last_read = loop {
         let range = Range::new(rest.clone()).with_limit(STEP_KEYS as u64);
         let body = RequestBody::Range { range, stale: false };
-        let page = client.call(body, part!(ResponseBody::Range(page) => page)).await?;
+        let read = client.call(body, part!(ResponseBody::Range(page) => page));
+        let (page, arrived) = collect_during(&mut watcher, read).await?;
         let next = page.value.pairs.last().filter(|_| page.value.more);
         let next = next.map(|last| Bytes::from([&last.key[..], b"\0"].concat()));
         if page.value.more && next.is_none() {
@@ -342,6 +347,9 @@ async fn try_load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, As
         }
         client.shared().lock().driver.dispatcher.watches.mark_read(watcher.id, page.revision);
         page.value.pairs.iter().for_each(|pair| snapshot.insert(pair));
+        for changes in &arrived {
+            snapshot.apply(changes).await;
+        }
         match next {
             Some(start) => rest.start = start,
             None => break page.revision,
@@ -363,4 +371,30 @@ async fn try_load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, As
     }
     (snapshot.revision, snapshot.generation) = (watcher.revision(), 0);
     Ok((contents, watcher))
+}
+
+/// Returns the result of `work`, and the changes that `watcher` has received until then. A watch
+/// that is not read stops at its window, and the history may then be compacted past it.
+async fn collect_during<T>(
+    watcher: &mut AsyncWatcher,
+    work: impl Future<Output = Result<T>>,
+) -> Result<(T, Vec<Changes>)> {
+    let mut arrived = Vec::new();
+    let result = {
+        let mut work = pin!(work);
+        let mut collect = pin!(async {
+            loop {
+                match watcher.next_timeout(Duration::MAX).await {
+                    Ok(changes) => arrived.extend(changes),
+                    Err(error) => return error,
+                }
+            }
+        });
+        poll_fn(|context| match collect.as_mut().poll(context) {
+            Poll::Ready(error) => Poll::Ready(Err(error)),
+            Poll::Pending => work.as_mut().poll(context),
+        })
+        .await?
+    };
+    Ok((result, arrived))
 }
