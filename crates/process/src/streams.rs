@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
+use rustix::io::retry_on_intr;
 
 /// A standard stream that waits for readiness instead of returning `WouldBlock`.
 pub struct BlockingStream<S>(S);
@@ -38,6 +39,15 @@ impl<S: AsFd> BlockingStream<S> {
         let devices =
             fstat(&self.0).and_then(|local| Ok((local.st_rdev, stat("/dev/null")?.st_rdev)));
         is_both && devices.is_ok_and(|(local, null)| local == null)
+    }
+
+    /// Waits until the reader of this pipe or socket has closed it, and returns `true`. For a file,
+    /// it waits forever. Returns `false` if the stream cannot be polled.
+    pub fn wait_for_hang_up(&self) -> bool {
+        // macOS reports a hang-up only together with some requested event. This one never occurs.
+        let mut stream = [PollFd::new(&self.0, PollFlags::RDBAND)];
+        retry_on_intr(|| poll(&mut stream, None)).is_ok()
+            && stream[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
     }
 
     fn when<T>(

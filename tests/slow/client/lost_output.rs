@@ -3,16 +3,19 @@
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kvstore_protocol::client::RequestBody;
+use kvstore_core::types::Revision;
+use kvstore_protocol::client::{RangeResult, RequestBody, ResponseBody};
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use socket2::{Domain, Socket, Type};
 
 use crate::command_line::{command, run};
-use crate::fake_node::{Store, unused_address};
+use crate::fake_node::{FakeNode, Reaction, Store, unused_address};
 
 /// Returns an output on which every write fails: a socket without a destination. Only Linux has
 /// `/dev/full`.
@@ -88,6 +91,31 @@ fn reader_that_leaves_early_ends_the_output_quietly() {
     let mut stderr = String::new();
     scan.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
     assert_eq!((scan.wait().unwrap().code(), stderr.as_str()), (Some(0), ""));
+}
+
+#[test]
+fn command_that_has_nothing_to_print_exits_when_its_reader_does() {
+    let pipe = || std::io::pipe().map(|(reader, writer)| [reader.into(), writer.into()]);
+    let socket = || UnixStream::pair().map(|(reader, writer)| [reader.into(), writer.into()]);
+    for words in ["watch key", "elect job --observe"] {
+        for ends in [pipe(), socket()] {
+            let node = FakeNode::alone(Box::new(|request| {
+                let body = match request.body {
+                    RequestBody::Range { .. } => ResponseBody::Range(RangeResult::default()),
+                    RequestBody::Watch { .. } => ResponseBody::WatchCreated { oldest: Revision(1) },
+                    _ => return Reaction::Ignore,
+                };
+                Reaction::Respond(10, body)
+            }));
+            let [reader, writer]: [OwnedFd; 2] = ends.unwrap();
+            let child = command(&node.address).args(words.split(' ')).stdout(writer).spawn();
+            let mut child = ChildGuard(child.unwrap());
+            node.expect("a watch", |body| matches!(body, RequestBody::Watch { .. }));
+            drop(reader);
+            let status = eventually(words, || child.0.try_wait().unwrap()).unwrap();
+            assert!(status.success(), "{words}: {status}");
+        }
+    }
 }
 
 #[test]

@@ -2,14 +2,15 @@
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{process, thread};
 
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 use kvstore_client::{Error, WatchOptions, WriteId};
 use kvstore_core::time::millis;
 use kvstore_core::types::{LeaseId, Revision, fnv1a};
+use kvstore_process::stdout;
 use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
 
@@ -95,6 +96,7 @@ impl Runner<'_> {
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
         let options = WatchOptions::default().with_from(from).with_previous(self.settings.json);
         let mut watcher = self.client.watch(keys, options)?;
+        exit_with_reader()?;
         let mut contact = Contact::default();
         loop {
             let changes = watcher.next_timeout(CONTACT_CHECK_INTERVAL)?;
@@ -215,7 +217,9 @@ impl Runner<'_> {
     }
 
     fn observe(&mut self, name: &OsString) -> Result<u8, Failure> {
-        for leader in self.client.observe(self.settings.name(name)?)? {
+        let leaders = self.client.observe(self.settings.name(name)?)?;
+        exit_with_reader()?;
+        for leader in leaders {
             if is_closed(self.output.leader(&leader?))? {
                 break;
             }
@@ -253,6 +257,17 @@ impl Runner<'_> {
         );
         done(self.output.print_result(&reply, more, words))
     }
+}
+
+/// Makes this process exit once the program that reads its output has closed the pipe. A command
+/// that waits for changes would otherwise notice that only at its next line, which may never come.
+fn exit_with_reader() -> Result<(), Error> {
+    let started = thread::Builder::new().name("reader".into()).spawn(|| {
+        if stdout().wait_for_hang_up() {
+            process::exit(DONE.into());
+        }
+    });
+    started.map(drop).map_err(|error| Error::out_of_resources("start a thread", &error))
 }
 
 /// Returns whether a write failed because the program that reads the output has closed the pipe.
