@@ -35,8 +35,8 @@ impl AsyncClient {
     /// modified since it was read. Otherwise it gets the newer value, so **`change` may run several
     /// times, and at most one of its results is stored.** The key keeps its lease.
     ///
-    /// The updates of one key by a client and its clones take turns. One that has waited for half of
-    /// its timeout goes ahead without its turn. For a counter, [`add`](Self::add) is much faster.
+    /// The updates of one key by a client and its clones take turns. Those that have waited for half
+    /// of their timeout overtake a slow one. For a counter, [`add`](Self::add) is much faster.
     ///
     /// Returns the last result of `change`.
     ///
@@ -113,9 +113,8 @@ impl AsyncClient {
         // Each request gets the whole timeout. With only the rest of it, the last write of a
         // contended update would needlessly end with an unknown outcome.
         let give_up_at = client.now() + client.timeout;
-        let mut place = Place::join(&client, &key);
-        // A slow function, or a future that is not polled, must not make the other updates fail.
-        let inherited = place.wait(client.now() + client.timeout / 2).await;
+        let (mut place, inherited) =
+            Place::take_turn(&client, &key, give_up_at).await.ok_or(Error::TimedOut)?;
         // Whether `current` was the key's version at some time during this call.
         let mut is_fresh = inherited.is_none();
         let mut current = match inherited {

@@ -40,7 +40,7 @@ fn updates_of_one_client_take_turns_and_run_their_functions_once() -> TestResult
 }
 
 #[test]
-fn update_goes_ahead_without_its_turn_if_another_function_is_slow() -> TestResult {
+fn update_overtakes_another_whose_function_is_slow() -> TestResult {
     let cluster = TestCluster::start(1);
     let client = cluster.client();
     let mut inner = None;
