@@ -415,7 +415,7 @@ impl Download {
         self.position = Some((encoder.id, encoder.offset..encoder.end()));
         match self.request {
             Some((waiter, offset)) if offset == encoder.offset => {
-                responder.respond(waiter, encoder.response());
+                responder.as_of(encoder.revision).respond(waiter, encoder.response());
                 self.request = None;
                 self.used_at = Some(now);
             }

@@ -2,6 +2,7 @@
 //! background thread.
 
 use bytes::Bytes;
+use kvstore_core::types::Revision;
 use kvstore_protocol::client::{ExportId, ResponseBody};
 use kvstore_store::{EtcdSnapshotWriter, StateMachine};
 use kvstore_wire::MAX_SNAPSHOT_CHUNK_BYTES;
@@ -15,6 +16,8 @@ use super::{Parts, Verification};
 /// file is invalid.
 pub(super) struct Encoder {
     pub(super) id: ExportId,
+    /// The revision of the state in the file.
+    pub(super) revision: Revision,
     /// The user that has requested the export, if authentication is on.
     pub(super) user: Option<String>,
     writer: Box<EtcdSnapshotWriter>,
@@ -41,10 +44,12 @@ impl Encoder {
         // Encoding the slices is what checks the state, so their bytes are discarded.
         for _slice in check() {}
         let last_check = check();
+        let revision = state.revision();
         let writer = Box::new(EtcdSnapshotWriter::new(state));
         let verification = verification.clone();
         Self {
             id,
+            revision,
             user,
             writer,
             last_check,

@@ -111,6 +111,11 @@ pub(crate) struct Responder<'a> {
 }
 
 impl Responder<'_> {
+    /// Returns a responder for responses that show the store as it was at `revision`.
+    pub(crate) fn as_of(&mut self, revision: Revision) -> Responder<'_> {
+        self.responses.at(Header { revision, ..self.header })
+    }
+
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
         if let Some(kind) = waiter.trace.kind {
             let result_bytes = body.payload_bytes();

@@ -133,7 +133,8 @@ impl AsyncClient {
     /// The backup has every write that was acknowledged before this call. It gets its name only once
     /// its checksum is verified and it is synced, so a file with that name is always complete. The
     /// client's timeout applies to each chunk, and the download starts again if its node fails.
-    /// `kvstore::Restore` turns the file into a new cluster.
+    /// `kvstore::Restore` turns the file into a new cluster. The reply's `revision` is that of the
+    /// file, so a watch from the next revision gets exactly the writes that the file lacks.
     ///
     /// A separate thread does the work, so the executor never waits for the disk. Dropping the future
     /// ends the download. While authentication is on, the call needs the role `root`.

@@ -84,6 +84,18 @@ fn backup_needs_no_disk_space_and_holds_the_state_at_its_start() {
 }
 
 #[test]
+fn chunk_reports_the_revision_of_its_file_and_not_of_later_writes() {
+    let mut world = World::bootstrapped_with(1, TINY);
+    world.put_numbers(1..40);
+    let revision = world.node(0).state().revision();
+    let export = begin(&mut world, 10);
+    world.put_numbers(40..50);
+    send(&mut world, 10, ExportStep::Read { export, offset: 0 });
+    world.settle();
+    assert_eq!(world.response(10).unwrap().1.revision, revision);
+}
+
+#[test]
 fn newest_backup_is_cancelled_and_kept_out_when_clones_exceed_the_quota() {
     let mut world = World::with_max_data_mib(&[2]);
     let mut ids = Vec::new();
