@@ -44,6 +44,8 @@ enum Stage {
 
 struct Download {
     account: Account,
+    /// The connection of the latest request, or `None` if it has closed.
+    client: Option<ClientConnection>,
     /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local
     /// export.
     index: LogIndex,
@@ -144,6 +146,12 @@ impl Downloads {
         state: &StateMachine,
         storage: &mut Storage,
     ) -> RequestResult {
+        // A download may resume on another connection, but more often its client has exited.
+        if self.check_capacity(now, waiter.account).is_err() {
+            for download in &mut self.running {
+                download.is_ended |= download.client.is_none();
+            }
+        }
         self.check_capacity(now, waiter.account)?;
         let number = self.exports_begun;
         self.exports_begun += 1;
@@ -172,6 +180,7 @@ impl Downloads {
         };
         self.running.push(Download {
             account: waiter.account,
+            client: Some(waiter.client),
             index,
             stage: Stage::Encoding(job),
             position: None,
@@ -224,6 +233,7 @@ impl Downloads {
             ));
         }
         download.request = Some((waiter, offset));
+        download.client = Some(waiter.client);
         Ok(())
     }
 
@@ -242,6 +252,7 @@ impl Downloads {
 
     pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         for download in &mut self.running {
+            download.client.take_if(|latest| *latest == client);
             if download.request.take_if(|(waiter, _)| waiter.client == client).is_some() {
                 download.used_at = None;
                 // A client that has not received the first chunk does not know the export's id, and

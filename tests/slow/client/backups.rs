@@ -2,7 +2,10 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::task::{Context, Waker};
 
+use kvstore::client::{AsyncClient, BackupOptions, Options};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody};
 use rustix::process::{Pid, Signal, kill_process};
@@ -58,6 +61,38 @@ fn backup_that_is_interrupted_leaves_nothing() {
         send(signal, &backup);
         assert_eq!(backup.wait().unwrap().signal(), Some(signal.as_raw()));
         assert_eq!(files(), 0, "{signal:?}");
+    }
+}
+
+#[test]
+fn dropped_backup_releases_its_export_before_or_after_the_first_chunk() {
+    for has_first_chunk in [true, false] {
+        let (arrive, arrived) = mpsc::channel();
+        let (proceed, may_proceed) = mpsc::channel::<()>();
+        let node = FakeNode::alone(Box::new(move |request| match request.body {
+            RequestBody::Export(ExportStep::Begin) => {
+                if !has_first_chunk {
+                    _ = arrive.send(());
+                    _ = may_proceed.recv();
+                }
+                chunk(9, 32)
+            }
+            RequestBody::Export(ExportStep::Read { .. }) => {
+                _ = arrive.send(());
+                Reaction::Ignore
+            }
+            _ => Reaction::Respond(7, ResponseBody::ExportEnded),
+        }));
+        let place = tempfile::tempdir().unwrap();
+        let client = AsyncClient::connect(Options::new([&node.address])).unwrap();
+        let backup = client.backup(place.path().join("all"), BackupOptions::default());
+        let mut backup = Box::pin(backup);
+        assert!(backup.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        arrived.recv().unwrap();
+        drop((backup, proceed));
+        node.expect("the end of the export", |body| {
+            matches!(body, RequestBody::Export(ExportStep::End { .. }))
+        });
     }
 }
 

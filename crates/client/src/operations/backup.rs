@@ -184,6 +184,11 @@ impl AsyncClient {
             let first = self.fetch_chunk(ExportStep::Begin).await?;
             let (header, Chunk { export, remaining_bytes, ref bytes }) =
                 (first.header(), first.value);
+            // A node serves only a few exports at a time, so release this one even if the download
+            // is dropped or starts again.
+            let unreleased = DropGuard::new(export, |export| {
+                self.shared().clean_up(|state| state.end_export_detached(export, REPORT_TIMEOUT));
+            });
             let total_bytes = remaining_bytes.saturating_add(bytes.len() as u64);
             let progress = BackupProgress {
                 attempt,
@@ -203,6 +208,7 @@ impl AsyncClient {
             let client = self.with_timeout(REPORT_TIMEOUT);
             // Ignore a failure, because the node then lets the export expire.
             _ = client.call(RequestBody::Export(ExportStep::End { export }), Some).await;
+            DropGuard::dismiss(unreleased);
             saved?;
             let report_error = client.call(RequestBody::RecordBackup, Some).await.err();
             let backup = Backup { index: export.index, bytes: total_bytes, report_error };
@@ -276,7 +282,10 @@ impl AsyncClient {
             ResponseBody::ExportChunk { export, remaining_bytes, chunk }
                 => Chunk { export, remaining_bytes, bytes: chunk }
         );
-        self.call(RequestBody::Export(step), take).await
+        let mut call = self.begin_request(RequestBody::Export(step))?;
+        // Only the response has the id with which the export can be released.
+        call.outlives_future = step == ExportStep::Begin;
+        call.result().await?.try_map(take)
     }
 }
 

@@ -19,7 +19,9 @@ use std::thread;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_protocol::client::{Operation, Outcome, ResponseBody};
+use kvstore_protocol::client::{
+    ExportId, ExportStep, Operation, Outcome, RequestBody, ResponseBody,
+};
 use kvstore_tls::Credential;
 use rustc_hash::FxHashMap;
 
@@ -58,8 +60,8 @@ pub(super) struct State {
     /// The number of turns so far.
     turns: u64,
     results: FxHashMap<CallId, CallResult>,
-    /// The grants and revocations of leases that continue without a future, each with its client's
-    /// timeout.
+    /// The calls that begin or end a lease or an export and continue without a future, each with its
+    /// client's timeout.
     detached: FxHashMap<CallId, (Duration, Option<Unfinished>)>,
     /// The node that waits for those calls before it stops.
     local_node: Option<LocalNode>,
@@ -151,7 +153,7 @@ impl Handle {
 
 impl Drop for Handle {
     /// Closes the sessions without waiting for the responses. The background thread finishes the
-    /// lease grants and revocations in `State::detached`.
+    /// calls in `State::detached`.
     fn drop(&mut self) {
         if self.shared.is_poisoned() {
             return;
@@ -257,8 +259,8 @@ impl State {
         self.results.remove(&call)
     }
 
-    /// Lets `call`, which grants or revokes a lease, finish without its future. A lease that it
-    /// grants is revoked within `timeout`, because no caller will learn the lease's id.
+    /// Lets `call` finish without its future. A lease or an export that it begins is ended within
+    /// `timeout`, because no caller will learn its id.
     pub(super) fn detach(&mut self, call: CallId, timeout: Duration) {
         match self.take_result(call) {
             None => self.continue_detached(call, timeout),
@@ -266,6 +268,9 @@ impl State {
                 value: ResponseBody::Written { outcome: Outcome::LeaseGranted { id, .. }, .. },
                 ..
             })) => self.revoke_detached(id, timeout),
+            Some(Ok(Completion { value: ResponseBody::ExportChunk { export, .. }, .. })) => {
+                self.end_export_detached(export, timeout)
+            }
             Some(_) => {}
         }
     }
@@ -275,6 +280,14 @@ impl State {
         let now = self.now();
         let revoke = Operation::RevokeLease { id };
         let call = self.driver.dispatcher.begin_write(now, now + timeout, revoke, None);
+        self.continue_detached(call, timeout);
+    }
+
+    /// Starts releasing an export. If that fails, the export is left to expire.
+    pub(super) fn end_export_detached(&mut self, export: ExportId, timeout: Duration) {
+        let now = self.now();
+        let end = RequestBody::Export(ExportStep::End { export });
+        let call = self.driver.dispatcher.begin(now, now + timeout, end);
         self.continue_detached(call, timeout);
     }
 

@@ -96,6 +96,18 @@ fn chunk_reports_the_revision_of_its_file_and_not_of_later_writes() {
 }
 
 #[test]
+fn backup_whose_connection_has_closed_gives_way_to_a_new_one_at_the_limit() {
+    let mut world = World::bootstrapped_with(1, TINY);
+    let [moved, abandoned, ..] = [10, 11, 12, 13].map(|client| begin(&mut world, client));
+    world.node(0).on_client_gone(ClientConnection(10));
+    assert!(continues(&mut world, 20, moved, 0));
+    assert!(is_busy(&ask_on(&mut world, 14, ExportStep::Begin)));
+    world.node(0).on_client_gone(ClientConnection(11));
+    begin(&mut world, 14);
+    assert!(continues(&mut world, 20, moved, 0) && !continues(&mut world, 21, abandoned, 0));
+}
+
+#[test]
 fn newest_backup_is_cancelled_and_kept_out_when_clones_exceed_the_quota() {
     let mut world = World::with_max_data_mib(&[2]);
     let mut ids = Vec::new();
