@@ -88,6 +88,22 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
 }
 
 #[test]
+fn holder_reads_its_key_after_a_compaction_while_its_program_makes_no_call() {
+    let node = FakeNode::alone(Box::new(|request| match &request.body {
+        RequestBody::Write(write) => grant(&write.operation),
+        RequestBody::Watch { .. } => compacted(),
+        RequestBody::Read { .. } => {
+            Reaction::Respond(20, ResponseBody::Txn(TxnResult::new(true, Vec::new())))
+        }
+        _ => Reaction::Ignore,
+    }));
+    let _lock = client_of(&node).lock("job", LONG, &Deadline::never()).unwrap();
+    node.expect("a watch after the read", |body| {
+        matches!(body, RequestBody::Watch { from: Revision(21), .. })
+    });
+}
+
+#[test]
 fn mirror_takes_the_events_of_its_watch_while_it_waits_for_a_page() {
     let pair = |revision, value: Vec<u8>| {
         KeyValue::new("c/key".into(), value.into()).with_mod_revision(Revision(revision))

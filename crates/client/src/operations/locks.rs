@@ -1,9 +1,9 @@
-//! The caller's side of locks and elections. [`Contender`] implements the algorithm.
+//! The caller's side of locks and elections. [`Contender`](crate::core::dispatcher::Contender)
+//! implements the algorithm.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{Contender, LockRequest, PAUSE_MAX, Standing, is_contender};
+use crate::core::dispatcher::{CallId, LockRequest, PAUSE_MAX, Standing, is_contender};
 use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
 
@@ -192,46 +192,27 @@ fn prefix_of(name: &[u8]) -> Result<Bytes> {
 #[derive(Debug)]
 struct Queued {
     client: AsyncClient,
-    /// A thread that needs both this mutex and the client's must lock the client's first.
-    contender: Mutex<Contender>,
+    id: CallId,
+    /// Identifies the contender's lease to the dispatcher.
+    renewal: CallId,
 }
 
 impl Queued {
-    fn contender(&self) -> MutexGuard<'_, Contender> {
-        self.contender.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Advances the contender, and returns its standing.
-    fn advance(&self, state: &mut State) -> Standing {
-        let mut contender = self.contender();
-        let now = state.now();
-        let read = state.take_result(contender.read_id());
-        if contender.advance(&mut state.driver.dispatcher, now, read) {
-            state.turn();
-        }
-        contender.standing().clone()
-    }
-
-    /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at
-    /// `until`.
+    /// Waits until the contender's standing satisfies `is_wanted`, or returns `None` at `until`.
     async fn wait(
         &self,
         until: time::Instant,
         is_wanted: fn(&Standing) -> bool,
     ) -> Option<Standing> {
-        let ids = self.contender().ids();
-        let check = |state: &mut State| Some(self.advance(state)).filter(is_wanted);
-        self.client.shared().wait(&ids, until, check).await
+        let check =
+            |state: &mut State| Some(state.contender(self.id).standing().clone()).filter(is_wanted);
+        self.client.shared().wait(&[self.id, self.renewal], until, check).await
     }
 }
 
 impl Drop for Queued {
     fn drop(&mut self) {
-        self.client.shared().clean_up(|state| {
-            let contender = self.contender();
-            contender.stop(&mut state.driver.dispatcher);
-            state.take_result(contender.read_id());
-        });
+        self.client.shared().clean_up(|state| state.remove_contender(self.id));
     }
 }
 
@@ -251,6 +232,8 @@ pub struct AsyncLock {
     queued: Queued,
     pub(crate) lease: AsyncLease,
     key: Bytes,
+    token: Revision,
+    held_condition: Compare,
 }
 
 impl AsyncLock {
@@ -293,12 +276,15 @@ impl AsyncLock {
         request: LockRequest,
         reply: &Reply<TxnResult>,
     ) -> Result<Self> {
-        let contender = client.shared().update(|state| {
-            request.into_contender(&mut state.driver.dispatcher, (lease.renewal, lease.ttl), reply)
+        let renewal = lease.renewal;
+        let (key, held_condition, id) = client.shared().update(|state| {
+            let dispatcher = &mut state.driver.dispatcher;
+            let contender = request.into_contender(dispatcher, (renewal, lease.ttl), reply)?;
+            let (key, held_condition) = (contender.key().clone(), contender.is_queued());
+            Ok::<_, Error>((key, held_condition, state.add_contender(contender)))
         })?;
-        let key = contender.key().clone();
-        let queued = Queued { client: client.clone(), contender: Mutex::new(contender) };
-        Ok(Self { queued, lease, key })
+        let queued = Queued { client: client.clone(), id, renewal };
+        Ok(Self { queued, lease, key, token: reply.revision, held_condition })
     }
 
     /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
@@ -317,7 +303,7 @@ impl AsyncLock {
     /// lock without noticing.
     #[must_use]
     pub fn token(&self) -> Revision {
-        self.queued.contender().token()
+        self.token
     }
 
     /// Returns the key that represents this holder: `NAME/<lease id in hex>`.
@@ -335,7 +321,7 @@ impl AsyncLock {
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
     pub fn held_condition(&self) -> Compare {
-        self.queued.contender().is_queued()
+        self.held_condition.clone()
     }
 
     /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease
@@ -349,7 +335,8 @@ impl AsyncLock {
     /// passed. Once this returns `true` it always does, and the lease is no longer renewed.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.queued.client.shared().update(|state| self.queued.advance(state)) != Standing::Holding
+        let Queued { client, id, .. } = &self.queued;
+        client.shared().update(|state| *state.contender(*id).standing() != Standing::Holding)
     }
 
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX`

@@ -7,6 +7,7 @@
 //! called or dropped while the lock is held.
 
 pub(crate) mod clock;
+mod contenders;
 mod local_node;
 mod polling;
 mod waiter;
@@ -26,6 +27,7 @@ use kvstore_tls::Credential;
 use rustc_hash::FxHashMap;
 
 use self::clock::{Clock, SUSPEND_CHECK_INTERVAL};
+use self::contenders::Contenders;
 pub use self::local_node::LocalNode;
 use self::local_node::Unfinished;
 pub(super) use self::polling::Mode;
@@ -65,6 +67,7 @@ pub(super) struct State {
     detached: FxHashMap<CallId, (Duration, Option<Unfinished>)>,
     /// The node that waits for those calls before it stops.
     local_node: Option<LocalNode>,
+    contenders: Contenders,
     waiters: Waiters,
     poller: Poller,
     /// Whether the last client has been dropped.
@@ -141,6 +144,7 @@ impl Handle {
             turns: 0,
             results: FxHashMap::default(),
             detached: FxHashMap::default(),
+            contenders: Contenders::default(),
             waiters: Waiters::default(),
             poller,
             is_closed: false,
@@ -319,6 +323,7 @@ impl State {
         while let Some((call, result)) = self.driver.next_finished() {
             self.results.insert(call, result);
             self.waiters.notify(call);
+            self.follow_queue(call, now);
             // A grant counts as unfinished until its revocation does.
             if let Some((timeout, _unfinished)) = self.detached.remove(&call) {
                 self.detach(call, timeout);
@@ -328,6 +333,7 @@ impl State {
         }
         while let Some(watch) = self.driver.dispatcher.watches.next_updated() {
             self.waiters.notify(watch.into());
+            self.follow_queue(watch.into(), now);
         }
         while let Some(lease) = self.driver.dispatcher.leases.next_updated() {
             self.waiters.notify(lease);

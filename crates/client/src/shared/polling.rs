@@ -334,7 +334,7 @@ impl State {
     /// Returns when the background thread is needed next, or [`Instant::ZERO`] if it must poll.
     fn next_background_work(&self) -> Instant {
         let dispatcher = &self.driver.dispatcher;
-        if !self.detached.is_empty() || self.poller.task_count > 0 {
+        if !self.detached.is_empty() || !self.contenders.is_empty() || self.poller.task_count > 0 {
             Instant::ZERO
         } else if self.is_closed {
             Instant::MAX

@@ -157,7 +157,8 @@ impl Locker {
         let (Some(contender), Some(lease)) = (&mut self.contender, self.lease) else {
             return false;
         };
-        let has_acted = contender.advance(dispatcher, now, self.read.take());
+        let has_acted = contender.follow(dispatcher, now, self.read.take());
+        contender.advance(dispatcher, now);
         // The library promises 95% of the TTL from when it sent the last successful renewal.
         let deadline = dispatcher.leases.status(lease.renewal).deadline;
         let sent = Instant::ZERO + (deadline.since(Instant::ZERO) - (lease.ttl - lease.ttl / 20));

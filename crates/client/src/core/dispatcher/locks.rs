@@ -123,8 +123,7 @@ pub enum Standing {
     AwaitingRenewal,
     /// The contender holds the lock until its lease's deadline.
     Holding,
-    /// The contender has lost the lock or its place in the queue, and its lease is no longer
-    /// renewed.
+    /// The contender has lost the lock or its place in the queue.
     Lost(Error),
 }
 
@@ -157,8 +156,8 @@ struct Search {
 /// request. That watch has the deletes of all older keys and of the contender's own in one order. It
 /// therefore proves what a read would: that at some revision, the contender's key was the oldest.
 ///
-/// Call [`advance`](Self::advance) whenever a call, lease or watch in [`ids`](Self::ids) has a
-/// result or changes its state, and at the lease's deadline.
+/// Call [`follow`](Self::follow) whenever the read or a watch in [`ids`](Self::ids) has a result.
+/// Call [`advance`](Self::advance) before relying on the standing.
 ///
 /// Invariant: unless the contender is lost, its key is watched or a read is in progress.
 #[derive(Debug)]
@@ -208,35 +207,51 @@ impl Contender {
         &self.standing
     }
 
-    /// Returns the id of the call whose result must be passed to [`advance`](Self::advance).
+    /// Returns the id of the call whose result must be passed to [`follow`](Self::follow).
     #[must_use]
     pub fn read_id(&self) -> CallId {
         self.read
     }
 
-    /// Returns the ids of the contender's read, lease and watches.
+    /// Returns the ids of the contender's read and watches.
     #[must_use]
-    pub fn ids(&self) -> [CallId; 4] {
-        [self.read, self.renewal, self.key_watch.into(), self.predecessor_watch.into()]
+    pub fn ids(&self) -> [CallId; 3] {
+        [self.read, self.key_watch.into(), self.predecessor_watch.into()]
     }
 
-    /// Updates the standing. `read` is the result of the call that `read_id` names, if that call
-    /// has finished. Returns whether the dispatcher may have new actions.
-    pub fn advance(
+    /// Follows the queue. `read` is the result of the call that `read_id` names, if that call has
+    /// finished. Returns whether the dispatcher may have new actions.
+    pub fn follow(
         &mut self,
         dispatcher: &mut Dispatcher,
         now: Instant,
         read: Option<CallResult>,
     ) -> bool {
-        if matches!(self.standing, Standing::Lost(_)) {
-            return false;
+        !self.is_lost()
+            && self.try_follow(dispatcher, now, read).unwrap_or_else(|error| {
+                self.lose(dispatcher, error);
+                true
+            })
+    }
+
+    /// Updates the standing from the lease, and stops renewing it if the contender is lost.
+    ///
+    /// `follow` leaves the lease alone, because a program that has not asked may still be working
+    /// under the lock. It is safest if that program keeps the lock for as long as possible.
+    pub fn advance(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
+        if !self.is_lost()
+            && let Err(error) = self.check_lease(dispatcher, now)
+        {
+            self.lose(dispatcher, error);
         }
-        self.try_advance(dispatcher, now, read).unwrap_or_else(|error| {
-            self.standing = Standing::Lost(error);
-            self.stop(dispatcher);
+        if self.is_lost() && !dispatcher.leases.status(self.renewal).is_stopped {
             dispatcher.stop_renewing(self.renewal);
-            true
-        })
+        }
+    }
+
+    fn lose(&mut self, dispatcher: &mut Dispatcher, error: Error) {
+        self.standing = Standing::Lost(error);
+        self.stop(dispatcher);
     }
 
     /// Cancels the watches and the read. The key stays in the queue until the lease ends.
@@ -246,7 +261,7 @@ impl Contender {
         dispatcher.cancel_watch(self.predecessor_watch);
     }
 
-    fn try_advance(
+    fn try_follow(
         &mut self,
         dispatcher: &mut Dispatcher,
         now: Instant,
@@ -286,7 +301,6 @@ impl Contender {
             self.read_position(dispatcher, now);
             has_acted = true;
         }
-        self.check_lease(dispatcher, now)?;
         Ok(has_acted)
     }
 
@@ -395,6 +409,10 @@ impl Contender {
             (None, None) => self.standing = Standing::AwaitingRenewal,
         }
         Ok(())
+    }
+
+    fn is_lost(&self) -> bool {
+        matches!(self.standing, Standing::Lost(_))
     }
 
     fn is_waiting(&self) -> bool {

@@ -163,11 +163,9 @@ fn settle(Script { dispatcher, now, .. }: &mut Script, node: &mut Node, contende
     loop {
         match dispatcher.pull(*now) {
             Action::Send { request, .. } => node.requests.push_back(request),
-            Action::Finished { result, .. } => {
-                _ = contender.advance(dispatcher, *now, Some(result))
-            }
-            Action::Wait { .. } if contender.advance(dispatcher, *now, None) => {}
-            Action::Wait { .. } => return,
+            Action::Finished { result, .. } => _ = contender.follow(dispatcher, *now, Some(result)),
+            Action::Wait { .. } if contender.follow(dispatcher, *now, None) => {}
+            Action::Wait { .. } => return contender.advance(dispatcher, *now),
             other => panic!("{other:?}"),
         }
     }
