@@ -123,6 +123,7 @@ pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
 pub use kvstore_wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
 pub use self::blocking::{Client, Lease, Lock, Mirror, Observer, Scan, Watcher};
+pub use self::core::dispatcher::LockLoss;
 pub use self::core::{
     Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
 };

@@ -51,7 +51,7 @@ pub(crate) enum Failure {
     LockLost {
         /// What has become of the command.
         outcome: &'static str,
-        why: &'static str,
+        why: String,
     },
     /// A process, thread or signal handler for `lock` or `elect` could not be created.
     #[error("cannot run the command under the lock: {0}")]

@@ -10,6 +10,7 @@ use kvstore_protocol::client::{
     ResponseBody, StoreError, TxnResult,
 };
 
+use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, reject, written};
 
 /// A TTL and a timeout that do not run out during a test.
@@ -101,6 +102,19 @@ fn holder_reads_its_key_after_a_compaction_while_its_program_makes_no_call() {
     node.expect("a watch after the read", |body| {
         matches!(body, RequestBody::Watch { from: Revision(21), .. })
     });
+}
+
+#[test]
+fn lock_command_names_the_error_that_has_ended_the_watch_of_its_key() {
+    let error = StoreError::TooManyWatches { limit: 7 };
+    let expected = error.to_string();
+    let node = FakeNode::alone(Box::new(move |request| match &request.body {
+        RequestBody::Write(write) => grant(&write.operation),
+        RequestBody::Watch { .. } => reject(RequestError::Store(error.clone())),
+        _ => Reaction::Ignore,
+    }));
+    let (_, _, stderr) = line(&node.address, "lock job --ttl 1h -- sleep 600");
+    assert!(stderr.contains(&expected) && !stderr.contains("deleted"), "{stderr}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{Compare, KeyValue, RangeResult};
 
 use super::Client;
+use crate::core::dispatcher::LockLoss;
 use crate::core::{Changes, Reply, Result};
 use crate::operations::{
     AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, MirrorSnapshot,
@@ -168,6 +169,12 @@ impl Lock {
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.0.is_lost()
+    }
+
+    /// Returns why the lock is lost, if it is. See [`AsyncLock::loss`].
+    #[must_use]
+    pub fn loss(&self) -> Option<LockLoss> {
+        self.0.loss()
     }
 
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is.

@@ -19,7 +19,7 @@ use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{CallId, LockRequest, PAUSE_MAX, Standing, is_contender};
+use crate::core::dispatcher::{CallId, LockLoss, LockRequest, PAUSE_MAX, Standing, is_contender};
 use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
 
@@ -292,7 +292,7 @@ impl AsyncLock {
         let has_ended =
             |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
         match self.queued.wait(until, has_ended).await {
-            Some(Standing::Lost(error)) => Err(error),
+            Some(Standing::Lost(loss)) => Err(loss.into()),
             Some(_) => Ok(self),
             None => Err(Error::TimedOut),
         }
@@ -331,12 +331,21 @@ impl AsyncLock {
         self.lease.deadline()
     }
 
-    /// Returns whether the holder's key was deleted or the [deadline](AsyncLock::deadline) has
-    /// passed. Once this returns `true` it always does, and the lease is no longer renewed.
+    /// Returns whether the lock is lost, for any [reason](LockLoss). Once this returns `true` it
+    /// always does, and the lease is no longer renewed.
     #[must_use]
     pub fn is_lost(&self) -> bool {
+        self.loss().is_some()
+    }
+
+    /// Checks the lock like [`is_lost`](Self::is_lost), and returns why it is lost.
+    #[must_use]
+    pub fn loss(&self) -> Option<LockLoss> {
         let Queued { client, id, .. } = &self.queued;
-        client.shared().update(|state| *state.contender(*id).standing() != Standing::Holding)
+        client.shared().update(|state| match state.contender(*id).standing() {
+            Standing::Lost(loss) => Some(loss.clone()),
+            _ => None,
+        })
     }
 
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX`

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use kvstore_client::Lock;
+use kvstore_client::{Lock, LockLoss};
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::Claim;
@@ -19,8 +19,6 @@ use super::watchdog::{Order, Watchdog};
 /// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-const NOT_RENEWED: &str = "its lease could not be renewed in time";
-const KEY_DELETED: &str = "its key was deleted or its lease was revoked";
 const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
 
 /// Why the job is no longer running.
@@ -31,7 +29,7 @@ pub(super) enum Ending {
     Interrupted,
     /// The lock could not be relied on any longer, for this reason. The job has then ended in this
     /// way, unless it had not started.
-    Lost(&'static str, Option<Ended>),
+    Lost(String, Option<Ended>),
 }
 
 /// The processes that belong to one run of a command.
@@ -103,7 +101,7 @@ impl Supervisor<'_> {
 
     /// Starts the command, and returns its status when its main process has exited. Returns an error
     /// with the reason once the lock is in doubt.
-    fn supervise_command(&mut self, events: &Receiver<Event>) -> Result<u8, &'static str> {
+    fn supervise_command(&mut self, events: &Receiver<Event>) -> Result<u8, String> {
         let mut should_continue = true;
         loop {
             let change = self.watchdog.change();
@@ -125,7 +123,7 @@ impl Supervisor<'_> {
 
     /// Waits until only daemons are left of a command that has exited with 0, and returns the status
     /// of the whole job. That is not 0 if a signal cuts its work short.
-    fn await_descendants(&mut self, events: &Receiver<Event>) -> Result<u8, &'static str> {
+    fn await_descendants(&mut self, events: &Receiver<Event>) -> Result<u8, String> {
         self.watchdog.send(Order::Await).map_err(|_| NO_WATCHDOG)?;
         loop {
             match self.forward_signal(events) {
@@ -162,7 +160,7 @@ impl Supervisor<'_> {
 
     /// Updates the schedule if the lock's deadline has moved. Returns an error with the reason if
     /// the command must be ended.
-    fn check_lock(&mut self) -> Result<(), &'static str> {
+    fn check_lock(&mut self) -> Result<(), String> {
         let deadline = self.lock.deadline();
         let mut next = self.schedule;
         let mut sent = Ok(());
@@ -173,19 +171,20 @@ impl Supervisor<'_> {
         // Compare with the old schedule after sending the new one, which may have reached the
         // watchdog too late.
         if self.schedule.terminate_at <= now() {
-            return Err(NOT_RENEWED);
+            return Err(loss_reason(self.lock));
         }
         self.schedule = next;
         if self.lock.is_lost() {
             return Err(loss_reason(self.lock));
         }
         if sent.is_err() || !self.watchdog.is_running() {
-            return Err(NO_WATCHDOG);
+            return Err(NO_WATCHDOG.to_owned());
         }
         Ok(())
     }
 }
 
-fn loss_reason(lock: &Lock) -> &'static str {
-    if lock.deadline() <= Instant::now() { NOT_RENEWED } else { KEY_DELETED }
+/// Returns why `lock` cannot be relied on. If it is not lost yet, its schedule has run out.
+fn loss_reason(lock: &Lock) -> String {
+    lock.loss().unwrap_or(LockLoss::NotRenewed).to_string()
 }

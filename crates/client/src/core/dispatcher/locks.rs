@@ -124,7 +124,32 @@ pub enum Standing {
     /// The contender holds the lock until its lease's deadline.
     Holding,
     /// The contender has lost the lock or its place in the queue.
-    Lost(Error),
+    Lost(LockLoss),
+}
+
+/// Why a holder can no longer rely on its lock.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockLoss {
+    /// The holder's key has left the queue before the lock's deadline.
+    #[error("its key was deleted or its lease was revoked")]
+    Removed,
+    /// The lock's deadline has passed.
+    #[error("its lease could not be renewed in time")]
+    NotRenewed,
+    /// The client can no longer watch the key or renew the lease, for example because it has lost a
+    /// permission or the node has too many watches. The key may still exist.
+    #[error("a request for it failed: {0}")]
+    Failed(Error),
+}
+
+impl From<LockLoss> for Error {
+    fn from(loss: LockLoss) -> Self {
+        match loss {
+            LockLoss::Removed | LockLoss::NotRenewed => Self::LockLost,
+            LockLoss::Failed(error) => error,
+        }
+    }
 }
 
 /// An older contender, as a read at `seen_at` has found it. The newest one is the greatest.
@@ -229,7 +254,7 @@ impl Contender {
     ) -> bool {
         !self.is_lost()
             && self.try_follow(dispatcher, now, read).unwrap_or_else(|error| {
-                self.lose(dispatcher, error);
+                self.lose(dispatcher, now, error);
                 true
             })
     }
@@ -242,15 +267,20 @@ impl Contender {
         if !self.is_lost()
             && let Err(error) = self.check_lease(dispatcher, now)
         {
-            self.lose(dispatcher, error);
+            self.lose(dispatcher, now, error);
         }
         if self.is_lost() && !dispatcher.leases.status(self.renewal).is_stopped {
             dispatcher.stop_renewing(self.renewal);
         }
     }
 
-    fn lose(&mut self, dispatcher: &mut Dispatcher, error: Error) {
-        self.standing = Standing::Lost(error);
+    fn lose(&mut self, dispatcher: &mut Dispatcher, now: Instant, error: Error) {
+        let deadline = dispatcher.leases.status(self.renewal).deadline;
+        self.standing = Standing::Lost(match error {
+            Error::LockLost if now < deadline => LockLoss::Removed,
+            Error::LockLost => LockLoss::NotRenewed,
+            error => LockLoss::Failed(error),
+        });
         self.stop(dispatcher);
     }
 

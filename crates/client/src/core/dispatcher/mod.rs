@@ -126,7 +126,7 @@ pub use self::call::CallId;
 use self::call::{Call, Pending};
 use self::calls::Calls;
 pub(crate) use self::locks::is_contender;
-pub use self::locks::{Contender, LockRequest, Standing};
+pub use self::locks::{Contender, LockLoss, LockRequest, Standing};
 use self::login::Login;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};

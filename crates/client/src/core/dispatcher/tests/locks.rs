@@ -13,7 +13,7 @@ use kvstore_protocol::client::{
 };
 
 use super::*;
-use crate::core::dispatcher::locks::{Contender, LockRequest, Standing};
+use crate::core::dispatcher::locks::{Contender, LockLoss, LockRequest, Standing};
 
 /// The number of keys in the queue, which is too long for the contender to follow at first. The last
 /// key is the contender's.
@@ -171,6 +171,20 @@ fn settle(Script { dispatcher, now, .. }: &mut Script, node: &mut Node, contende
     }
 }
 
+/// Serves the contender until the node has nothing more to send, and returns the number of frames.
+fn serve_all(script: &mut Script, node: &mut Node, contender: &mut Contender) -> usize {
+    let mut frames = 0;
+    settle(script, node, contender);
+    while let Some((id, body)) = node.serve(false) {
+        frames += 1;
+        let response =
+            Response { id, revision: node.revision, index: LogIndex(50), term: Term(5), body };
+        script.dispatcher.on_response(script.now, script.links[A], response);
+        settle(script, node, contender);
+    }
+    frames
+}
+
 /// Returns the contender's final standing. Asserts that it takes the lock only while its key is the
 /// only one.
 fn run(scenario: Scenario) -> Standing {
@@ -204,7 +218,7 @@ fn contender_notices_a_deletion_at_any_step() {
         steps().flat_map(|a| steps().flat_map(move |b| steps().map(move |c| [a, b, c])))
     {
         let expected = match deletions {
-            [_, _, Some(_)] => Standing::Lost(Error::LockLost),
+            [_, _, Some(_)] => Standing::Lost(LockLoss::Removed),
             [Some(_), Some(_), None] => Standing::Holding,
             _ => Standing::Queued,
         };
@@ -222,16 +236,22 @@ fn contender_near_the_head_gets_the_lock_from_the_release_without_a_read() {
     for key in 0..KEYS - 1 {
         assert_eq!(*contender.standing(), Standing::Queued);
         node.delete(key, false);
-        settle(&mut script, &mut node, &mut contender);
-        let mut frames = 0;
-        while let Some((id, body)) = node.serve(false) {
-            frames += 1;
-            let response =
-                Response { id, revision: node.revision, index: LogIndex(50), term: Term(5), body };
-            script.dispatcher.on_response(script.now, script.links[A], response);
-            settle(&mut script, &mut node, &mut contender);
-        }
+        let frames = serve_all(&mut script, &mut node, &mut contender);
         assert!(key < 2 || frames == 1, "the release of key {key} took {frames} frames");
     }
     assert_eq!(*contender.standing(), Standing::Holding);
+}
+
+#[test]
+fn holder_past_its_deadline_keeps_its_lease_until_it_is_asked_and_then_blames_the_renewal() {
+    let (mut script, mut node, mut contender) = join();
+    (0..KEYS - 1).for_each(|key| node.delete(key, false));
+    serve_all(&mut script, &mut node, &mut contender);
+    script.advance(60_000);
+    contender.follow(&mut script.dispatcher, script.now, None);
+    let renews = |script: &Script| script.dispatcher.next_background_call() < Instant::MAX;
+    assert!(*contender.standing() == Standing::Holding && renews(&script));
+    contender.advance(&mut script.dispatcher, script.now);
+    assert_eq!(*contender.standing(), Standing::Lost(LockLoss::NotRenewed));
+    assert!(!renews(&script));
 }
