@@ -93,7 +93,8 @@ fn holder_reads_its_key_after_a_compaction_while_its_program_makes_no_call() {
     let node = FakeNode::alone(Box::new(|request| match &request.body {
         RequestBody::Write(write) => grant(&write.operation),
         RequestBody::Watch { .. } => compacted(),
-        RequestBody::Read { .. } => {
+        RequestBody::Read { txn, .. } => {
+            assert_eq!(txn.then, [], "any number of keys may share the lock's prefix");
             Reaction::Respond(20, ResponseBody::Txn(TxnResult::new(true, Vec::new())))
         }
         _ => Reaction::Ignore,

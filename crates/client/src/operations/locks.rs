@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -188,6 +188,17 @@ fn prefix_of(name: &[u8]) -> Result<Bytes> {
     Ok([name, b"/"].concat().into())
 }
 
+/// Returns a lease id that is unique among all clients, and usually higher than those of earlier
+/// calls. A queue whose keys are in the order of their arrival is the cheapest for the nodes.
+///
+/// The upper 35 bits count microseconds, and wrap every 9 hours. Only the cost depends on the clock.
+#[expect(clippy::disallowed_methods, reason = "the id must be unique among all clients")]
+fn rising_lease_id() -> LeaseId {
+    const RANDOM_BITS: u32 = 28;
+    let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as i64;
+    LeaseId((micros << RANDOM_BITS) & i64::MAX | rand::random_range(1..1 << RANDOM_BITS))
+}
+
 /// A contender that is stopped when it is dropped.
 #[derive(Debug)]
 struct Queued {
@@ -263,8 +274,7 @@ impl AsyncLock {
         value: &[u8],
     ) -> Result<(LeaseId, Result<Self>)> {
         // The client picks the id, so that it need not wait for the grant to name the key.
-        #[expect(clippy::disallowed_methods, reason = "the id must be unique among all clients")]
-        let id = LeaseId(rand::random_range(1..=i64::MAX));
+        let id = rising_lease_id();
         let request = LockRequest::new(prefix, id);
         let (lease, reply) = client.lease_with_txn(id, ttl, request.txn(copy(value))).await?;
         Ok((id, reply.and_then(|reply| Self::of_reply(client, lease, request, &reply))))

@@ -3,6 +3,11 @@
 //! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The
 //! key with the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients
 //! can contend for the same lock. Other keys under `NAME/` are [ignored](is_contender).
+//!
+//! A node has no index by `create_revision`, so sorting by it examines every key in the range. A
+//! contender therefore joins by reading only the last keys in key order, which tells it where the
+//! older keys end, and sorts only up to there. If lease ids rise with time, that part of the range is
+//! nearly empty by its turn.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +15,18 @@ use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, Event, EventKind, KeyRange, KeyValue, OpResult, Put, Range, RangeResult, Relation,
-    RequestBody, ResponseBody, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    Compare, Event, EventKind, KeyRange, KeyValue, OpResult, Put, Range, RangeEnd, RangeResult,
+    Relation, RequestBody, ResponseBody, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::{CallId, CallResult, Dispatcher, WatchId, WatchOptions};
 use crate::core::{Error, Rejection, Reply, Result};
 
-/// How many of the newest older keys a contender reads. A contender that is this close to the head
-/// of the queue follows the whole queue.
+/// How many older keys a contender reads. A contender that is this close to the head of the queue
+/// follows the whole queue.
 const LOOKAHEAD_KEYS: u64 = 3;
-/// How many keys one page of a [`Search`] has. They fit in a response even if each has 4 KiB.
+/// How many keys a contender reads at a time if other keys share the queue's prefix. They fit in a
+/// response even if each has 4 KiB.
 const SEARCH_PAGE_KEYS: u64 = 512;
 
 /// Returns whether `pair`, whose key starts with `prefix`, contends for the lock with that prefix.
@@ -57,7 +63,7 @@ impl LockRequest {
     pub fn txn(&self, value: Bytes) -> Txn {
         Txn::default()
             .when(Compare::version(self.key.clone(), Relation::Equal, 0))
-            .then(self.newest(RevisionBounds::default()))
+            .then(last_keys(self.queue.clone(), LOOKAHEAD_KEYS))
             .then(Put::new(&self.key, value).with_lease(self.lease))
     }
 
@@ -79,15 +85,15 @@ impl LockRequest {
         }
         let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
+            older: self.queue.clone(),
             request: self,
             token: reply.revision,
             renewal,
             ttl,
             read,
-            is_reading: false,
+            reading: Some(SortTarget::Key),
             key_watch: WatchId(key_watch.0),
             predecessor_watch: WatchId(predecessor_watch.0),
-            search: None,
             ahead: None,
             has_other_keys: false,
             standing: Standing::Joining,
@@ -95,20 +101,11 @@ impl LockRequest {
         contender.on_position(dispatcher, &reply.value, reply.revision)?;
         Ok(contender)
     }
+}
 
-    /// Returns a range that selects the newest keys in the queue among those created within
-    /// `create`.
-    fn newest(&self, create: RevisionBounds) -> Range {
-        let all = Range::new(self.queue.clone());
-        Range {
-            sort: SortTarget::Create,
-            descending: true,
-            limit: LOOKAHEAD_KEYS,
-            keys_only: true,
-            create,
-            ..all
-        }
-    }
+/// Returns a read of the last `limit` keys in `keys`, in descending order.
+fn last_keys(keys: KeyRange, limit: u64) -> Range {
+    Range::new(keys).with_descending(true).with_keys_only(true).with_limit(limit)
 }
 
 /// The state of a [`Contender`]. It changes only from an earlier variant to a later one.
@@ -152,25 +149,6 @@ impl From<LockLoss> for Error {
     }
 }
 
-/// An older contender, as a read at `seen_at` has found it. The newest one is the greatest.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Predecessor {
-    created: Revision,
-    key: Bytes,
-    seen_at: Revision,
-}
-
-/// A read of all older keys, which is needed only if none of the newest is a contender.
-///
-/// Its pages are in the order of the keys, because many keys can have one `create_revision`. They
-/// may come from different revisions, because no older key can be created meanwhile.
-#[derive(Debug)]
-struct Search {
-    /// The key at which the next page starts.
-    from: Bytes,
-    newest: Option<Predecessor>,
-}
-
 /// A client in the queue for a lock, which is represented there by one key.
 ///
 /// A contender watches its key and that of one older contender, so that a release wakes only a few
@@ -195,14 +173,18 @@ pub struct Contender {
     ttl: Duration,
     /// The call id under which the contender reads its position in the queue.
     read: CallId,
-    is_reading: bool,
+    /// The order of the read that is in progress, if any.
+    reading: Option<SortTarget>,
     key_watch: WatchId,
     predecessor_watch: WatchId,
-    search: Option<Search>,
+    /// The part of the queue in which older contenders can be. It only shrinks, because no older key
+    /// can be created.
+    older: KeyRange,
     /// The keys of all older contenders, while `predecessor_watch` covers the whole queue.
     ahead: Option<BTreeSet<Bytes>>,
     /// Whether the queue's prefix has had a key that is not a contender. The contender then does not
-    /// follow the whole queue, because such keys may be large and busy, or may gain a lease.
+    /// follow the whole queue, because such keys may be large and busy. Nor does it sort the queue,
+    /// because they may be more than one request can examine.
     has_other_keys: bool,
     standing: Standing,
 }
@@ -298,11 +280,19 @@ impl Contender {
         read: Option<CallResult>,
     ) -> Result<bool> {
         let mut has_acted = read.is_some();
-        if let Some(reply) = read.transpose()? {
-            let ResponseBody::Txn(result) = &reply.value else {
-                return Err(Error::unexpected_result());
-            };
-            self.on_position(dispatcher, result, reply.revision)?;
+        match read {
+            None => {}
+            Some(Ok(Reply { value: ResponseBody::Txn(result), revision, .. })) => {
+                self.on_position(dispatcher, &result, revision)?;
+            }
+            // A node omits the pairs if sorting them would examine too many keys.
+            Some(Ok(Reply { value: ResponseBody::Outline(_), .. }))
+                if self.reading == Some(SortTarget::Create) =>
+            {
+                (self.reading, self.has_other_keys) = (None, true);
+            }
+            Some(Ok(_)) => return Err(Error::unexpected_result()),
+            Some(Err(error)) => return Err(error),
         }
         for watch in [self.key_watch, self.predecessor_watch] {
             while dispatcher.watches.contains(watch) {
@@ -327,7 +317,7 @@ impl Contender {
         }
         let is_watching = dispatcher.watches.contains(self.key_watch)
             && (!self.is_waiting() || dispatcher.watches.contains(self.predecessor_watch));
-        if !is_watching && !self.is_reading {
+        if !is_watching && self.reading.is_none() {
             self.read_position(dispatcher, now);
             has_acted = true;
         }
@@ -355,42 +345,45 @@ impl Contender {
     /// contender's key still exists. Its lease may have expired while it waited, and then a later
     /// contender would also find no predecessor and take the lock.
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
-        let max = Revision(self.token.0.saturating_sub(1));
-        let older = RevisionBounds { max, ..RevisionBounds::default() };
-        let range = match &self.search {
-            None => self.request.newest(older),
-            Some(search) => {
-                let rest = KeyRange { start: search.from.clone(), ..self.request.queue.clone() };
-                Range::new(rest)
-                    .with_create(older)
-                    .with_keys_only(true)
-                    .with_limit(SEARCH_PAGE_KEYS)
-            }
+        let range = if self.has_other_keys {
+            // A filter would let the node examine any number of keys for one page.
+            last_keys(self.older.clone(), SEARCH_PAGE_KEYS)
+        } else {
+            let max = Revision(self.token.0.saturating_sub(1));
+            last_keys(self.older.clone(), LOOKAHEAD_KEYS)
+                .with_sort(SortTarget::Create)
+                .with_create(RevisionBounds { max, ..RevisionBounds::default() })
         };
+        self.reading = Some(range.sort);
         let exists = Compare::create(self.key().clone(), Relation::Equal, self.token);
-        let txn = Txn::default().when(exists).when(self.is_queued()).then(range);
+        let mut txn = Txn::default().when(exists).when(self.is_queued());
+        if self.is_waiting() {
+            txn = txn.then(range);
+        }
         dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
-        self.is_reading = true;
     }
 
     /// Updates the standing and the watches from a transaction that read the queue at `revision`.
-    /// The transaction's first result has the newest older keys, or a page of the search.
+    /// Unless the contender holds the lock, the transaction's first result is a page of `older`.
     fn on_position(
         &mut self,
         dispatcher: &mut Dispatcher,
         result: &TxnResult,
         revision: Revision,
     ) -> Result<()> {
-        self.is_reading = false;
+        let order = self.reading.take();
         if !result.succeeded {
             return Err(Error::LockLost);
         }
         if self.is_waiting() {
             // A missing result must not be read as an empty queue, which would grant the lock.
-            let Some(OpResult::Range(older)) = result.results.first() else {
+            let Some(OpResult::Range(page)) = result.results.first() else {
                 return Err(Error::unexpected_result());
             };
-            self.on_older_keys(dispatcher, older, revision)?;
+            if order == Some(SortTarget::Key) {
+                self.narrow(page)?;
+            }
+            self.on_older_keys(dispatcher, page, revision);
         }
         if !dispatcher.watches.contains(self.key_watch) {
             watch_after(dispatcher, self.key_watch, KeyRange::key(self.key().clone()), revision);
@@ -398,47 +391,53 @@ impl Contender {
         Ok(())
     }
 
-    /// Watches older contenders, or records that there is none, or continues the search for one.
+    /// Removes from `older` the keys above the last older contender, given its last keys in `page`.
+    fn narrow(&mut self, page: &RangeResult) -> Result<()> {
+        let end = match (page.pairs.iter().find(|pair| self.is_behind(pair)), page.pairs.last()) {
+            (Some(contender), _) => [&contender.key[..], b"\0"].concat().into(),
+            (None, Some(lowest)) => Bytes::copy_from_slice(&lowest.key),
+            (None, None) if page.more => return Err(Error::unexpected_result()),
+            (None, None) => return Ok(()),
+        };
+        self.older.end = RangeEnd::Before(end);
+        Ok(())
+    }
+
+    /// Watches older contenders in `page`, or records that there is none. Does neither if only a
+    /// later page can have one.
     fn on_older_keys(
         &mut self,
         dispatcher: &mut Dispatcher,
-        older: &RangeResult,
+        page: &RangeResult,
         seen_at: Revision,
-    ) -> Result<()> {
+    ) {
         dispatcher.cancel_watch(self.predecessor_watch);
-        let prefix = &self.request.queue.start;
-        self.has_other_keys |= older.pairs.iter().any(|pair| !is_contender(prefix, pair));
         self.ahead = None;
-        if !self.has_other_keys && !older.more && !older.pairs.is_empty() {
-            self.ahead = Some(older.pairs.iter().map(|pair| pair.key.clone()).collect());
-            self.standing = Standing::Queued;
-            watch_after(dispatcher, self.predecessor_watch, self.request.queue.clone(), seen_at);
-            return Ok(());
-        }
-        let contenders = older.pairs.iter().filter(|pair| is_contender(prefix, pair)).map(|pair| {
-            Predecessor { created: pair.create_revision, key: pair.key.clone(), seen_at }
-        });
-        // Wait for the oldest of the keys if the queue can be followed afterwards. The next read then
-        // overlaps with the turns of the others.
-        let mut awaited = if self.has_other_keys { contenders.max() } else { contenders.min() };
-        let next_page = match self.search.take() {
-            None => (awaited.is_none() && !older.pairs.is_empty()).then(|| prefix.clone()),
-            Some(search) => {
-                awaited = awaited.max(search.newest);
-                let last =
-                    older.more.then(|| older.pairs.last().ok_or_else(Error::unexpected_result));
-                last.transpose()?.map(|last| [&last.key[..], b"\0"].concat().into())
+        let queue = &self.request.queue;
+        self.has_other_keys |= page.pairs.iter().any(|pair| !is_contender(&queue.start, pair));
+        let mut older = Vec::from_iter(page.pairs.iter().filter(|pair| self.is_behind(pair)));
+        older.sort_by_key(|pair| pair.create_revision);
+        let awaited = match older[..] {
+            [] if page.more => return,
+            [] => {
+                self.standing = Standing::AwaitingRenewal;
+                return;
+            }
+            [.., newest] if self.has_other_keys => KeyRange::key(newest.key.clone()),
+            // The next read then overlaps with the turns of the other keys.
+            [oldest, ..] if page.more => KeyRange::key(oldest.key.clone()),
+            _ => {
+                self.ahead = Some(older.iter().map(|pair| pair.key.clone()).collect());
+                queue.clone()
             }
         };
-        match (next_page, awaited) {
-            (Some(from), newest) => self.search = Some(Search { from, newest }),
-            (None, Some(Predecessor { key, seen_at, .. })) => {
-                self.standing = Standing::Queued;
-                watch_after(dispatcher, self.predecessor_watch, KeyRange::key(key), seen_at);
-            }
-            (None, None) => self.standing = Standing::AwaitingRenewal,
-        }
-        Ok(())
+        self.standing = Standing::Queued;
+        watch_after(dispatcher, self.predecessor_watch, awaited, seen_at);
+    }
+
+    /// Returns whether `pair` is a contender that this one must wait for.
+    fn is_behind(&self, pair: &KeyValue) -> bool {
+        pair.create_revision < self.token && is_contender(&self.request.queue.start, pair)
     }
 
     fn is_lost(&self) -> bool {

@@ -9,7 +9,7 @@ use std::assert_matches;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
     Compare, CompareTarget, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Range, RangeResult,
-    StoreError, Txn, TxnResult,
+    SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::*;
@@ -21,6 +21,10 @@ const KEYS: usize = 5;
 /// The steps of a contender that waits twice: the watch of its key, the watch of an older key with its
 /// event and a read, and the watch of the queue with its events. In the last step, it holds the lock.
 const STEPS: usize = 8;
+
+/// The last parts of keys whose order is that of their arrival, and of keys whose order is not.
+const RISING: [i64; KEYS] = [1, 2, 3, 4, 5];
+const SHUFFLED: [i64; KEYS] = [9, 7, 8, 1, 5];
 
 /// Returns the revision that created `key`.
 fn created(key: usize) -> Revision {
@@ -36,6 +40,10 @@ struct Scenario {
     compacts: bool,
     /// Whether the newest watch is served first if several have an event.
     is_reversed: bool,
+    /// Whether every sort examines too many keys.
+    is_crowded: bool,
+    /// The last parts of the keys, from the oldest to the contender's.
+    ids: [i64; KEYS],
 }
 
 /// A node that sends one frame in each step.
@@ -45,6 +53,10 @@ struct Node {
     revision: Revision,
     oldest: Revision,
     deleted: [Option<Revision>; KEYS],
+    /// Whether a sort examines too many keys, as it does among 600,000 others.
+    is_crowded: bool,
+    /// The number of keys that the contender's reads have examined.
+    examined: usize,
     requests: VecDeque<Request>,
     /// The keys and the next revision of each watch, by the id of its request.
     watches: BTreeMap<u64, (KeyRange, Revision)>,
@@ -66,14 +78,20 @@ impl Node {
 
     fn pair(&self, key: usize, mod_revision: Revision) -> KeyValue {
         let lease = LeaseId(key as i64 + 1);
-        KeyValue { key: self.keys[key].clone(), mod_revision, lease, ..KeyValue::default() }
+        let pair = KeyValue::new(self.keys[key].clone(), Bytes::new());
+        KeyValue { create_revision: created(key), mod_revision, lease, ..pair }
     }
 
-    /// Returns a result with the newest keys that `range` selects.
-    fn newest(&self, range: &Range) -> TxnResult {
-        let is_selected =
-            |key: &usize| self.deleted[*key].is_none() && range.create.contains(created(*key));
-        let mut found = (0..KEYS).rev().filter(is_selected).map(|key| self.pair(key, created(key)));
+    /// Returns a result with the last keys that `range` selects.
+    fn last(&mut self, range: &Range) -> TxnResult {
+        let exists = |key: &usize| self.deleted[*key].is_none();
+        let all = (0..KEYS).rev().filter(exists).map(|key| self.pair(key, created(key)));
+        let mut all = Vec::from_iter(all.filter(|pair| range.keys.contains(&pair.key)));
+        self.examined += all.len();
+        if range.sort == SortTarget::Key {
+            all.sort_by(|a, b| b.key.cmp(&a.key));
+        }
+        let mut found = all.into_iter().filter(|pair| range.create.contains(pair.create_revision));
         let pairs = found.by_ref().take(range.limit as usize).collect();
         let older = RangeResult { pairs, more: found.next().is_some(), count: 0 };
         TxnResult { succeeded: true, results: vec![OpResult::Range(older)] }
@@ -92,18 +110,20 @@ impl Node {
         events
     }
 
-    fn read(&self, txn: &Txn) -> TxnResult {
+    fn read(&mut self, txn: &Txn) -> ResponseBody {
         let holds = |compare: &Compare| {
             let key = self.index(&compare.keys.start);
             let lease = self.pair(key, Revision(0)).lease;
             let facts = [CompareTarget::Create(created(key)), CompareTarget::Lease(lease)];
             self.deleted[key].is_none() && facts.contains(&compare.target)
         };
-        let [Op::Range(range)] = &txn.then[..] else { panic!("{txn:?}") };
-        match txn.compares.iter().all(holds) {
-            true => self.newest(range),
-            false => TxnResult { succeeded: false, results: Vec::new() },
-        }
+        ResponseBody::Txn(match (txn.compares.iter().all(holds), &txn.then[..]) {
+            (true, [Op::Range(range)]) if self.is_crowded && range.sort != SortTarget::Key => {
+                return ResponseBody::Outline(TxnResult::new(true, Vec::new()));
+            }
+            (true, [Op::Range(range)]) => self.last(range),
+            (succeeded, _) => TxnResult { succeeded, results: Vec::new() },
+        })
     }
 
     /// Serves the oldest request, or else a watch whose key has been deleted.
@@ -111,7 +131,7 @@ impl Node {
         while let Some(Request { id, body, .. }) = self.requests.pop_front() {
             match body {
                 RequestBody::Read { txn, .. } => {
-                    return Some((id, ResponseBody::Txn(self.read(&txn))));
+                    return Some((id, self.read(&txn)));
                 }
                 RequestBody::Watch { keys, from, .. } => {
                     let from = if from == Revision(0) { self.revision.next() } else { from };
@@ -142,17 +162,17 @@ impl Node {
 }
 
 /// Returns a contender that has just written its key behind the others.
-fn join() -> (Script, Node, Contender) {
+fn join(ids: [i64; KEYS]) -> (Script, Node, Contender) {
     let lease = LeaseId(KEYS as i64);
     let ttl = Duration::from_secs(60);
-    let keys = [1, 2, 3, 4, 5].map(|id| format!("job/{}", LeaseId(id)).into());
-    let node = Node { keys, revision: created(KEYS - 1), ..Node::default() };
+    let keys = ids.map(|id| format!("job/{}", LeaseId(id)).into());
+    let mut node = Node { keys, revision: created(KEYS - 1), ..Node::default() };
     let mut script = Script::with_put_at_leader();
     script.written(A, node.revision.0, false);
     let request = LockRequest::new("job/".into(), lease);
     let Op::Range(mut older) = request.txn(Bytes::new()).then.remove(0) else { panic!() };
     older.create.max = created(KEYS - 2);
-    let reply = script.done().map(|_| node.newest(&older));
+    let reply = script.done().map(|_| node.last(&older));
     let renewal = script.dispatcher.keep_lease(lease, ttl, script.now);
     let contender = request.into_contender(&mut script.dispatcher, (renewal, ttl), &reply).unwrap();
     (script, node, contender)
@@ -188,7 +208,8 @@ fn serve_all(script: &mut Script, node: &mut Node, contender: &mut Contender) ->
 /// Returns the contender's final standing. Asserts that it takes the lock only while its key is the
 /// only one.
 fn run(scenario: Scenario) -> Standing {
-    let (mut script, mut node, mut contender) = join();
+    let (mut script, mut node, mut contender) = join(scenario.ids);
+    node.is_crowded = scenario.is_crowded;
     settle(&mut script, &mut node, &mut contender);
     for step in 0..2 * STEPS {
         for key in (0..KEYS).filter(|key| scenario.deletions[key / 2] == Some(step)) {
@@ -222,17 +243,28 @@ fn contender_notices_a_deletion_at_any_step() {
             [Some(_), Some(_), None] => Standing::Holding,
             _ => Standing::Queued,
         };
-        for (compacts, is_reversed) in [(false, false), (false, true), (true, false), (true, true)]
-        {
-            let scenario = Scenario { deletions, compacts, is_reversed };
+        for flags in 0..16 {
+            let [compacts, is_reversed, is_crowded, is_shuffled] =
+                [1, 2, 4, 8].map(|flag| flags & flag != 0);
+            let ids = if is_shuffled { SHUFFLED } else { RISING };
+            let scenario = Scenario { deletions, compacts, is_reversed, is_crowded, ids };
             assert_eq!(run(scenario), expected, "{scenario:?}");
         }
     }
 }
 
 #[test]
+fn waiter_examines_no_key_above_those_that_it_found_when_it_joined() {
+    let (mut script, mut node, mut contender) = join(RISING);
+    node.examined = 0;
+    (0..KEYS - 1).for_each(|key| node.delete(key, false));
+    serve_all(&mut script, &mut node, &mut contender);
+    assert_eq!((contender.standing(), node.examined), (&Standing::Holding, 0));
+}
+
+#[test]
 fn contender_near_the_head_gets_the_lock_from_the_release_without_a_read() {
-    let (mut script, mut node, mut contender) = join();
+    let (mut script, mut node, mut contender) = join(RISING);
     for key in 0..KEYS - 1 {
         assert_eq!(*contender.standing(), Standing::Queued);
         node.delete(key, false);
@@ -244,7 +276,7 @@ fn contender_near_the_head_gets_the_lock_from_the_release_without_a_read() {
 
 #[test]
 fn holder_past_its_deadline_keeps_its_lease_until_it_is_asked_and_then_blames_the_renewal() {
-    let (mut script, mut node, mut contender) = join();
+    let (mut script, mut node, mut contender) = join(RISING);
     (0..KEYS - 1).for_each(|key| node.delete(key, false));
     serve_all(&mut script, &mut node, &mut contender);
     script.advance(60_000);
