@@ -15,3 +15,10 @@ pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};
 pub fn with_local_node(options: crate::Options, node: LocalNode) -> crate::Options {
     crate::Options { local_node: Some(node), ..options }
 }
+
+/// Returns `options` for a client that calls `report` with the key of each
+/// [foreign](dispatcher::lock_name) contender that it waits for.
+#[must_use]
+pub fn with_foreign_contender_report(options: crate::Options, report: fn(&[u8])) -> crate::Options {
+    crate::Options { on_foreign_contender: Some(report), ..options }
+}

@@ -4,6 +4,7 @@
 //! for `NAME` has the key `NAME/<its lease in hex>`, and the oldest of these keys holds the lock.
 
 use bytes::Bytes;
+use kvstore_client::unstable::dispatcher::lock_name;
 use kvstore_protocol::client::LeasedKey;
 
 /// The maximum number of waiters that are listed for one lock. The others are only counted.
@@ -79,7 +80,7 @@ impl Finder {
             waiters: Vec::new(),
             waiter_count,
         };
-        match (queue_of(&key), self.open.last_mut()) {
+        match (lock_name(&key.key, key.lease), self.open.last_mut()) {
             (Some(name), Some(lock)) if lock.name == name => lock.add_contender(key),
             (Some(name), _) => self.open.push(held(name.to_vec(), key, Some(0))),
             (None, _) if self.lists_all_keys || is_known_single_key_lock(&key.key) => {
@@ -88,15 +89,6 @@ impl Finder {
             (None, _) => self.skipped += 1,
         }
     }
-}
-
-/// Returns `NAME` if the key is `NAME/<its lease in hex>`. Our client pads the lease id with zeros,
-/// while etcd's Go client omits them and writes a minus sign for a negative id.
-fn queue_of(key: &LeasedKey) -> Option<&[u8]> {
-    let slash = key.key.iter().rposition(|byte| *byte == b'/')?;
-    let id = i128::from_str_radix(str::from_utf8(&key.key[slash + 1..]).ok()?, 16).ok()?;
-    let is_lease = id == key.lease.0.into() || id == key.lease.0.cast_unsigned().into();
-    is_lease.then(|| &key.key[..slash])
 }
 
 /// Returns whether `key` is named like a lock of python-etcd3 or like Patroni's leader key.
@@ -131,10 +123,10 @@ mod tests {
     #[test]
     fn key_is_in_a_queue_only_if_it_ends_with_its_lease() {
         for (key, lease) in [("a/b/1f", 31), ("a/b/000000000000001f", 31), ("a/b/-1f", -31)] {
-            assert_eq!(queue_of(&leased(key, lease, 1)), Some(&b"a/b"[..]), "{key}");
+            assert_eq!(lock_name(key.as_bytes(), LeaseId(lease)), Some(&b"a/b"[..]), "{key}");
         }
         for key in ["a/20", "1f", "a/", "a/1f/", "a/1000000000000001f"] {
-            assert_eq!(queue_of(&leased(key, 31, 1)), None, "{key}");
+            assert_eq!(lock_name(key.as_bytes(), LeaseId(31)), None, "{key}");
         }
     }
 

@@ -16,15 +16,23 @@ fn observer_learns_of_each_leader_and_of_each_vacancy() -> Result<()> {
     };
     assert_leader(None)?;
     // The oldest candidate leads, although its key sorts last.
-    let lease = client.grant_lease(std::time::Duration::from_secs(3_600))?.value;
-    client.put_with_lease("job/b", "first", lease)?;
-    client.put_with_lease("job/a", "second", lease)?;
+    let grant = || client.grant_lease(std::time::Duration::from_secs(3_600));
+    let mut leases = [grant()?.value, grant()?.value];
+    leases.sort();
+    let [low, high] = leases;
+    let enter = |lease, value| client.put_with_lease(format!("job/{lease}"), value, lease);
+    enter(high, "first")?;
+    enter(low, "second")?;
     assert_leader(Some("first"))?;
-    client.delete("job/b")?;
+    client.delete(format!("job/{high}"))?;
     assert_leader(Some("second"))?;
-    client.delete("job/a")?;
+    client.delete(format!("job/{low}"))?;
     assert_leader(None)?;
-    client.put_with_lease("job/c", "third", lease)?;
+    // A registration blocks the next candidate, but does not lead.
+    client.put_with_lease("job/host", "registered", low)?;
+    enter(high, "third")?;
+    assert_eq!(client.leader("job")?.value, None);
+    client.delete("job/host")?;
     assert_leader(Some("third"))?;
 
     let values = leaders.take(3).map(|leader| Ok(leader?.value)).collect::<Result<Vec<_>>>()?;

@@ -322,3 +322,19 @@ fn observer_prints_neither_a_plain_key_nor_the_leader_of_a_nested_election() -> 
     let _second = campaign("db", "second")?;
     observer.expect("second")
 }
+
+#[test]
+fn registration_under_the_name_blocks_and_is_named_but_does_not_lead() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let registration = client.lease(10 * TIMEOUT)?;
+    client.put_with_lease("services/web/1", "registered", registration.id())?;
+    let observer = Background::kv(&cluster, 0, "elect services/web --observe")?;
+    let refused = kv(&cluster, 0, "lock services/web --no-wait -- true")?;
+    ensure!(refused.status == 1 && refused.stderr.contains("services/web/1"), "{refused:?}");
+    let mut candidate = Background::kv(&cluster, 0, "elect services/web elected -- head -n 1")?;
+    candidate.expect_on_stderr("services/web/1")?;
+    ensure!(client.leader("services/web")?.value.is_none());
+    registration.revoke()?;
+    observer.expect("elected")
+}

@@ -19,7 +19,9 @@ use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{CallId, LockLoss, LockRequest, PAUSE_MAX, Standing, is_contender};
+use crate::core::dispatcher::{
+    CallId, LockLoss, LockRequest, PAUSE_MAX, Standing, is_contender, is_foreign,
+};
 use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
 
@@ -46,7 +48,7 @@ impl AsyncClient {
     /// ```
     ///
     /// The contenders are the keys under `name/` that have a lease and no further slash. So `jobs`
-    /// and `jobs/daily` are separate locks.
+    /// and `jobs/daily` are separate locks, but a service that registers as `jobs/1` blocks `jobs`.
     ///
     /// # Errors
     /// Fails like any write if the client cannot join the queue within the timeout. After joining,
@@ -141,6 +143,9 @@ impl AsyncClient {
     /// the value that the leader published, and its `create_revision` is the fencing token. The
     /// read is always linearizable.
     ///
+    /// There is also no leader while the oldest contender's key does not end with its lease's id.
+    /// Such a key blocks the candidates, but may be a registration such as `services/web/1`.
+    ///
     /// # Errors
     /// [`Rejection::Invalid`] if `name` is empty. Otherwise the same as a read.
     pub async fn leader(&self, name: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
@@ -153,9 +158,8 @@ impl AsyncClient {
         if !reply.value.pairs.iter().all(is_candidate) {
             reply = client.range(all).await?;
         }
-        Ok(reply.map(|result| {
-            result.pairs.into_iter().filter(is_candidate).min_by_key(|pair| pair.create_revision)
-        }))
+        Ok(reply
+            .map(|result| leader_of(result.pairs.iter().filter(|it| is_candidate(it))).cloned()))
     }
 
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
@@ -179,6 +183,11 @@ impl AsyncClient {
         let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
         Ok(AsyncObserver { steps: Election::start(&self.for_coordination(), queue).await?.steps() })
     }
+}
+
+/// Returns the oldest of `contenders`, unless it is foreign.
+fn leader_of<'a>(contenders: impl Iterator<Item = &'a KeyValue>) -> Option<&'a KeyValue> {
+    contenders.min_by_key(|pair| pair.create_revision).filter(|oldest| !is_foreign(oldest))
 }
 
 fn prefix_of(name: &[u8]) -> Result<Bytes> {
@@ -210,14 +219,31 @@ struct Queued {
 
 impl Queued {
     /// Waits until the contender's standing satisfies `is_wanted`, or returns `None` at `until`.
+    /// Reports each foreign contender that it finds ahead meanwhile.
     async fn wait(
         &self,
         until: time::Instant,
         is_wanted: fn(&Standing) -> bool,
     ) -> Option<Standing> {
-        let check =
-            |state: &mut State| Some(state.contender(self.id).standing().clone()).filter(is_wanted);
-        self.client.shared().wait(&[self.id, self.renewal], until, check).await
+        let mut reported = None;
+        loop {
+            let check = |state: &mut State| {
+                let contender = state.contender(self.id);
+                let foreign = contender.foreign().filter(|key| reported.as_ref() != Some(*key));
+                let standing = contender.standing();
+                (foreign.is_some() || is_wanted(standing))
+                    .then(|| (standing.clone(), foreign.cloned()))
+            };
+            let (standing, foreign) =
+                self.client.shared().wait(&[self.id, self.renewal], until, check).await?;
+            if let Some((key, report)) = foreign.as_ref().zip(self.client.on_foreign_contender) {
+                report(key);
+            }
+            if is_wanted(&standing) {
+                return Some(standing);
+            }
+            reported = foreign;
+        }
     }
 }
 
@@ -499,7 +525,7 @@ impl Election {
 
     async fn next_change(&mut self) -> Result<Option<KeyValue>> {
         loop {
-            let leader = self.candidates.values().min_by_key(|pair| pair.create_revision);
+            let leader = leader_of(self.candidates.values());
             if self.reported.as_ref().is_none_or(|reported| reported.as_ref() != leader) {
                 return Ok(self.reported.insert(leader.cloned()).clone());
             }

@@ -80,6 +80,8 @@ pub struct Options {
     pub user: Option<(String, Secret)>,
     /// The node in this process that has created these options.
     pub(crate) local_node: Option<LocalNode>,
+    /// See [`with_foreign_contender_report`](crate::unstable::with_foreign_contender_report).
+    pub(crate) on_foreign_contender: Option<fn(&[u8])>,
 }
 
 impl Options {
@@ -87,7 +89,14 @@ impl Options {
     /// That is enough for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None, local_node: None }
+        Self {
+            endpoints,
+            timeout: DEFAULT_TIMEOUT,
+            tls: None,
+            user: None,
+            local_node: None,
+            on_foreign_contender: None,
+        }
     }
 
     /// Sets the time limit for each call, including retries and failover.
@@ -183,6 +192,7 @@ pub struct AsyncClient {
     consistency: Consistency,
     write_id: Option<WriteId>,
     error_callback: Option<Arc<ErrorCallback>>,
+    on_foreign_contender: Option<fn(&[u8])>,
 }
 
 /// The callback of [`AsyncClient::on_retryable_error`].
@@ -211,7 +221,7 @@ impl AsyncClient {
     }
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
-        let Options { endpoints, timeout, tls, user, local_node } = options;
+        let Options { endpoints, timeout, tls, user, local_node, on_foreign_contender } = options;
         let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
         if let Some((name, password)) = user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
@@ -225,6 +235,7 @@ impl AsyncClient {
             consistency,
             write_id: None,
             error_callback: None,
+            on_foreign_contender,
         })
     }
 

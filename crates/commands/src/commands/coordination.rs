@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use kvstore_cli::ignore_broken_pipe;
+use kvstore_cli::{ignore_broken_pipe, print_error, shell_word};
 use kvstore_client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 use kvstore_client::{Error, WatchOptions, WriteId};
 use kvstore_core::time::millis;
@@ -257,6 +257,15 @@ impl Runner<'_> {
         );
         done(self.output.print_result(&reply, more, words))
     }
+}
+
+/// Names a key that blocks `lock` or `elect`, although it does not look like a contender's.
+pub(super) fn note_foreign_contender(key: &[u8]) {
+    print_error(format_args!(
+        "kv_client: note: the key {} is ahead in the queue, because it has a lease. If it is not \
+         meant to contend, choose another name for the lock or election",
+        shell_word(key)
+    ));
 }
 
 /// Makes this process exit once the program that reads its output has closed the pipe. A command

@@ -12,10 +12,10 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use coordination::is_closed;
+use coordination::{is_closed, note_foreign_contender};
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
-use kvstore_client::unstable::Admin;
 use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
+use kvstore_client::unstable::{Admin, with_foreign_contender_report};
 use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
@@ -70,7 +70,8 @@ pub(crate) fn run(
         return view::open(options.tls, options.endpoints, options.user, *insecure)
             .map(|never| match never {});
     }
-    let mut client = Client::connect(options.clone())?;
+    let mut client =
+        Client::connect(with_foreign_contender_report(options.clone(), note_foreign_contender))?;
     if io::stderr().is_terminal() {
         let unreachable_hint = settings.unreachable_hint();
         client.on_retryable_error(move |error| {
