@@ -109,6 +109,34 @@ fn job_whose_background_process_is_cut_short_does_not_succeed() -> Result<()> {
 }
 
 #[test]
+fn hangup_that_kills_a_background_process_is_no_success() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let lock = locked(&cluster, 0, "1h", "sleep 100 &");
+    let mut holder = Background::start(after("exec env --default-signal", &lock))?;
+    holder.expect_on_stderr("the lock stays held")?;
+    holder.signal(Signal::HUP)?;
+    holder.expect_exit(129).map(drop)
+}
+
+#[test]
+fn process_whose_first_thread_has_exited_is_still_awaited() -> Result<()> {
+    require_program("python3");
+    let cluster = bootstrapped(1)?;
+    let program = "import ctypes, threading; threading.Thread(target=lambda: (print(input(), flush=True), input())).start(); \
+        ctypes.CDLL(None).syscall({'x86_64': 60}.get(__import__('os').uname().machine, 93), 0)";
+    let script = format!("exec 3<&0; python3 -c \"{program}\" <&3 & echo $!");
+    let mut holder = Background::start(locked(&cluster, 0, "1h", &script))?;
+    let background = next_pid(&holder)?;
+    let stat = || fs::read_to_string(format!("/proc/{background}/stat")).ok();
+    eventually("a first thread that has exited", || stat().filter(|stat| stat.contains(") Z ")))?;
+    holder.expect_on_stderr("the lock stays held")?;
+    holder.write("finished\n")?;
+    holder.expect("finished")?;
+    kill_process(background, Signal::KILL)?;
+    holder.expect_exit(0).map(drop)
+}
+
+#[test]
 fn daemon_that_leaves_the_session_late_is_spared() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let script = "exec 3<&0; (read line <&3; exec setsid sleep 100 >&- 2>&-) & echo $!";
@@ -261,6 +289,13 @@ fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
     // In a pipeline, the command gets the terminal only when it reads from it.
     shell.enter("$LOCK sh -c 'echo $((6 * 8)); head -n 1' | stdbuf -oL tr a-z A-Z\n", "48")?;
     shell.enter("third\n", "THIRD")?;
+    // A descendant that outlives the command can still read the terminal, also in a pipeline.
+    for pipe in ["", "| cat"] {
+        let late = "(sleep 1; echo $((6 * 11)); head -n 1 </dev/tty | tr a-z A-Z) &";
+        shell.enter(&format!("$LOCK sh -c '{late}' {pipe}; echo status=$?\n"), "66")?;
+        shell.enter("late\n", "LATE")?;
+        shell.enter("", "status=0")?;
+    }
     // A script has no job control, so it relies on `kv_client` to give the terminal back.
     shell.enter("sh -c '$LOCK true; echo $((6 * 9)); head -n 1 | tr a-z A-Z'\n", "54")?;
     shell.enter("fourth\n", "FOURTH")?;
@@ -288,6 +323,15 @@ fn ctrl_c_ends_the_script_that_has_called_kv_client() -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn sigint_for_kv_client_alone_does_not_reach_its_parent() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut shell = Shell::start(&cluster)?;
+    let job = r"kill -INT \$(ps -o ppid= -p \$PPID); sleep 100";
+    let script = format!(r#"trap "exit 9" INT; $LOCK sh -c "{job}" </dev/null; exit 7"#);
+    shell.enter(&format!("sh -c '{script}'; echo status=$?\n"), "status=7")
 }
 
 #[test]

@@ -69,13 +69,11 @@ pub(super) struct Job {
     unrelated: Vec<Pid>,
     /// The processes that were reported because they may not be signalled.
     denied: Vec<Pid>,
-    /// Where the search for a hidden process begins, so that it is usually short.
-    last_hidden: Pid,
 }
 
 impl Job {
     pub(super) fn new(group: Group, unrelated: Vec<Pid>) -> Self {
-        Self { group, spares_daemons: false, unrelated, denied: Vec::new(), last_hidden: group.0 }
+        Self { group, spares_daemons: false, unrelated, denied: Vec::new() }
     }
 
     /// Sends SIGTERM, and then SIGKILL at `kill_at`. Returns once no process is left.
@@ -84,8 +82,11 @@ impl Job {
             return Ended::Already;
         }
         // After `kill_at`, a stopped process must not run again, not even to handle SIGTERM.
-        if now() < kill_at {
-            self.signal(&[Signal::TERM, Signal::CONT], kill_at);
+        if now() < kill_at
+            && !self.signal(&[Signal::TERM, Signal::CONT], kill_at)
+            && now() < kill_at
+        {
+            return Ended::BySignals;
         }
         while now() < kill_at && self.signal(&[], kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
@@ -115,7 +116,14 @@ impl Job {
                 signals.iter().for_each(|signal| _ = kill_process(process.id, *signal));
             }
         }
-        !running.is_empty() || has_unlisted_process(self.group.0)
+        !running.is_empty()
+            || has_unlisted_process(self.group.0)
+            || self.has_every_child() && has_running_child()
+    }
+
+    /// Returns whether every child of this process belongs to the job.
+    fn has_every_child(&self) -> bool {
+        !self.spares_daemons && self.unrelated.is_empty()
     }
 
     /// Names `process` and the cure on stderr, the first time that it may not be signalled.
@@ -171,9 +179,9 @@ impl Job {
         }
         // A hidden descendant is found once its parent has exited, which makes it a child.
         if members.is_empty()
-            && let Some(hidden) = hidden_child(self.last_hidden, &local, deadline, counts)
+            && let Some(hidden) =
+                hidden_child(self.group.0, &local, self.has_every_child(), deadline, counts)
         {
-            self.last_hidden = hidden.id;
             members.push(hidden);
         }
         members

@@ -13,8 +13,12 @@ use rustix::process::{Pid, RawPid, WaitId, WaitIdOptions, getpid, set_child_subr
 use super::job::Process;
 use super::schedule::now;
 
+/// Whether [`processes`] lists any.
+pub(super) const LISTS_PROCESSES: bool = true;
 /// The highest value that `kernel.pid_max` can have.
 const HIGHEST_PID_LIMIT: RawPid = 1 << 22;
+/// The default of `kernel.pid_max`. So many process ids can be tried in a few milliseconds.
+const QUICK_SEARCH_IDS: usize = 1 << 15;
 
 /// Returns the path of the running executable. It works even after an upgrade has replaced the
 /// file.
@@ -39,10 +43,12 @@ pub(super) fn process(id: Pid) -> Option<Process> {
     // The name may contain any character, also a parenthesis.
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
     let mut fields = fields.split_whitespace();
-    let is_zombie = fields.next()? == "Z";
+    let state = fields.next()?;
     let mut next = || fields.next()?.parse().ok();
-    let name = name.to_owned();
-    Some(Process { id, name, parent: next()?, group: next()?, session: next()?, is_zombie })
+    let (parent, group, session) = (next()?, next()?, next()?);
+    // A process also shows as a zombie if only its first thread has exited.
+    let is_zombie = state == "Z" && fields.nth(13)?.parse::<u32>().ok()? <= 1;
+    Some(Process { id, name: name.to_owned(), parent, group, session, is_zombie })
 }
 
 /// Returns whether this process has a child that has not exited.
@@ -58,19 +64,24 @@ fn is_running_child(id: WaitId<'_>) -> bool {
 }
 
 /// Returns a running child of the `local` process that `is_wanted`, if `/proc` is mounted with
-/// `hidepid`. That option hides the processes of other users, and this tries every process id from
-/// `first` on, until `deadline`.
+/// `hidepid`. That option hides the processes of other users, so this tries the process ids from `first`
+/// on, until `deadline`. It may stop after the newest id, unless such a child `is_certain`.
 pub(super) fn hidden_child(
     first: Pid,
     local: &Process,
+    is_certain: bool,
     deadline: Duration,
     is_wanted: impl Fn(&Process) -> bool,
 ) -> Option<Process> {
     fs::read_to_string("/proc/self/mounts").ok().filter(|mounts| mounts.contains("hidepid="))?;
-    let limit = fs::read_to_string("/proc/sys/kernel/pid_max").ok();
-    let limit = limit.and_then(|limit| limit.trim().parse().ok()).unwrap_or(HIGHEST_PID_LIMIT);
-    let ids = (first.as_raw_pid()..limit).chain(1..first.as_raw_pid());
-    let ids = ids.take_while(|_| now() < deadline).filter_map(Pid::from_raw);
+    let number = |path| fs::read_to_string(path).ok()?.split_whitespace().last()?.parse().ok();
+    let limit: RawPid = number("/proc/sys/kernel/pid_max").unwrap_or(HIGHEST_PID_LIMIT);
+    let first = first.as_raw_pid();
+    let count = number("/proc/loadavg").filter(|_| !is_certain).map_or(usize::MAX, |newest| {
+        QUICK_SEARCH_IDS.max((newest - first).rem_euclid(limit) as usize + 1)
+    });
+    let ids = (first..limit).chain(1..first).take(count);
+    let ids = ids.take_while(|id| id % 1024 != 0 || now() < deadline).filter_map(Pid::from_raw);
     let hidden = ids.filter(|id| is_running_child(WaitId::Pid(*id)) && process(*id).is_none());
     let describe = |id: Pid| {
         // Unlike rustix, nix accepts the id 0 of a session that began outside this PID namespace.

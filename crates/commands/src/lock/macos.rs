@@ -5,9 +5,12 @@ pub(super) use std::env::current_exe as this_program;
 use std::io;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, test_kill_process_group};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, test_kill_process_group, waitid};
 
 use super::job::Process;
+
+/// Whether [`processes`] lists any.
+pub(super) const LISTS_PROCESSES: bool = false;
 
 /// Does nothing, because macOS cannot signal a process when its parent dies. Only `kv_client` ends
 /// the command of a killed watchdog.
@@ -30,15 +33,18 @@ pub(super) fn process(_: Pid) -> Option<Process> {
     None
 }
 
-/// Returns `false`, because [`has_unlisted_process`] finds the job.
+/// Returns whether this process has children, and none has exited. The command is the watchdog's
+/// only child.
 pub(super) fn has_running_child() -> bool {
-    false
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    matches!(waitid(WaitId::All, options), Ok(None))
 }
 
 /// Returns `None`, because [`has_unlisted_process`] finds the job.
 pub(super) fn hidden_child(
     _: Pid,
     _: &Process,
+    _: bool,
     _: Duration,
     _: impl Fn(&Process) -> bool,
 ) -> Option<Process> {

@@ -6,14 +6,14 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use kvstore_client::{Lock, LockLoss};
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::Signal;
 
 use super::Claim;
 use super::Event;
 use super::group::{Change, status_for_signal};
 use super::job::Ended;
 use super::schedule::{Schedule, now};
-use super::terminal::{SUSPEND, Terminal};
+use super::terminal::Terminal;
 use super::watchdog::{Order, Watchdog};
 
 /// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
@@ -25,7 +25,7 @@ const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
 pub(super) enum Ending {
     /// The job ended with this status while the lock was held.
     Exited(u8),
-    /// Ctrl-C has made the job fail.
+    /// Ctrl-C has made the job fail, and has not reached the process group of `kv_client`.
     Interrupted,
     /// The lock could not be relied on any longer, for this reason. The job has then ended in this
     /// way, unless it had not started.
@@ -47,7 +47,7 @@ struct Supervisor<'a> {
     schedule: Schedule,
     /// The last signal that has asked the job to end.
     interruption: Option<Signal>,
-    /// Whether Ctrl-C was typed.
+    /// Whether this process has received SIGINT while it had the terminal.
     has_ctrl_c: bool,
 }
 
@@ -79,13 +79,12 @@ pub(super) fn run(
 impl Supervisor<'_> {
     fn run(&mut self, events: &Receiver<Event>) -> Ending {
         let mut result = self.supervise_command(events);
-        if self.terminal.take_back() {
-            // A SIGINT that this process has forwarded has killed the witness too.
-            self.has_ctrl_c |= self.interruption.replace(Signal::INT) != Some(Signal::INT);
-        }
         if result == Ok(0) && self.interruption.is_none() && !self.claim.is_election {
             result = self.await_descendants(events);
         }
+        // A signal that this process has forwarded has killed the witness too.
+        let typed = self.terminal.take_back().filter(|signal| self.interruption != Some(*signal));
+        self.interruption = self.interruption.or(typed);
         let spares_daemons = result == Ok(0) && self.interruption.is_none();
         let ended = self.watchdog.end_job(self.schedule.kill_time_from_now(), spares_daemons);
         match result {
@@ -94,7 +93,8 @@ impl Supervisor<'_> {
             Ok(_) if ended == Ended::Late && self.lock.is_lost() => {
                 Ending::Lost(loss_reason(self.lock), Some(ended))
             }
-            Ok(1..) if self.has_ctrl_c => Ending::Interrupted,
+            Ok(1..) if typed == Some(Signal::INT) => Ending::Interrupted,
+            Ok(1..) if self.has_ctrl_c => Ending::Exited(status_for_signal(Signal::INT.as_raw())),
             Ok(status) => Ending::Exited(status),
         }
     }
@@ -122,22 +122,29 @@ impl Supervisor<'_> {
     }
 
     /// Waits until only daemons are left of a command that has exited with 0, and returns the status
-    /// of the whole job. That is not 0 if a signal cuts its work short.
+    /// of the whole job. That is not 0 if a signal may have cut its work short.
     fn await_descendants(&mut self, events: &Receiver<Event>) -> Result<u8, String> {
         self.watchdog.send(Order::Await).map_err(|_| NO_WATCHDOG)?;
+        self.terminal.on_command_exited();
+        let mut status = 0;
         loop {
-            match self.forward_signal(events) {
-                Some(Signal::TSTP) => _ = kill_process(getpid(), SUSPEND),
-                Some(Signal::CONT) => self.terminal.continue_command(),
-                _ => {}
-            }
-            if let Some(signal) = self.interruption {
-                return Ok(status_for_signal(signal.as_raw()));
-            }
+            let signal = self.forward_signal(events);
             self.watchdog.change();
             self.check_lock()?;
+            if let Some(signal) = self.interruption.or_else(|| self.terminal.typed_signal()) {
+                return Ok(status_for_signal(signal.as_raw()));
+            }
+            if let Some(fatal @ (Signal::HUP | Signal::USR1 | Signal::USR2)) = signal {
+                status = status_for_signal(fatal.as_raw());
+            }
             if self.watchdog.has_only_daemons {
-                return Ok(0);
+                return Ok(status);
+            }
+            let stop = self.terminal.stop_of_witness();
+            if signal == Some(Signal::CONT)
+                || stop.is_some_and(|it| self.terminal.on_command_stopped(it))
+            {
+                self.terminal.continue_command();
             }
         }
     }

@@ -5,7 +5,8 @@
 //! when the command stops, and takes the terminal back at the end.
 //!
 //! Meanwhile Ctrl-C reaches only the command's group, and not a script that has called `kv_client`.
-//! A *witness* process in that group dies of it, so that `kv_client` can pass it on.
+//! A *witness* process in that group dies of it, so that `kv_client` can pass it on. Once the
+//! command has exited, the witness also shows when its remaining descendants are stopped.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -13,12 +14,13 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, Stdio};
 
 use rustix::process::{
-    Pid, Signal, getpgrp, getpid, kill_current_process_group, kill_process, setpgid,
+    Pid, Signal, WaitId, WaitIdOptions, getpgrp, getpid, kill_current_process_group, kill_process,
+    setpgid, waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::group::Group;
-use super::platform::this_program;
+use super::platform::{LISTS_PROCESSES, this_program};
 
 /// The program name under which `kv_client` runs [`witness_main`].
 pub(super) const WITNESS_NAME: &str = "lock-witness";
@@ -47,7 +49,7 @@ impl Terminal {
     /// Continues the command, in the foreground if it wants the terminal and `kv_client` has it.
     pub(super) fn continue_command(&mut self) {
         if self.is_wanted && self.is_in_foreground() {
-            self.witness = self.witness.take().or_else(|| self.start_witness().ok());
+            self.start_witness();
             self.give_to(self.command.0);
         }
         self.command.signal(Signal::CONT);
@@ -72,15 +74,43 @@ impl Terminal {
         signal == Signal::TSTP
     }
 
-    fn start_witness(&self) -> io::Result<Child> {
-        let mut witness = Command::new(this_program()?);
-        witness.arg0(WITNESS_NAME).process_group(self.command.0.as_raw_pid());
-        witness.stdin(Stdio::piped()).spawn()
+    /// Lets the witness stand in for the command's main process.
+    pub(super) fn on_command_exited(&mut self) {
+        if !LISTS_PROCESSES {
+            // The witness would count as a process of the job.
+            self.take_back();
+        } else if self.device.is_some() {
+            self.start_witness();
+            // A descendant that was stopped before the witness existed stops again.
+            self.continue_command();
+        }
     }
 
-    /// Takes the terminal from the command permanently. Returns whether Ctrl-C was typed while the
-    /// command had it. This works only while the command's process group exists.
-    pub(super) fn take_back(&mut self) -> bool {
+    fn start_witness(&mut self) {
+        self.witness = self.witness.take().or_else(|| {
+            let mut witness = Command::new(this_program().ok()?);
+            witness.arg0(WITNESS_NAME).process_group(self.command.0.as_raw_pid());
+            witness.stdin(Stdio::piped()).spawn().ok()
+        });
+    }
+
+    /// Returns the signal that has stopped the witness since the last call, if any.
+    pub(super) fn stop_of_witness(&self) -> Option<Signal> {
+        let witness = WaitId::Pid(Pid::from_child(self.witness.as_ref()?));
+        let status = waitid(witness, WaitIdOptions::STOPPED | WaitIdOptions::NOHANG).ok()??;
+        Signal::from_named_raw(status.stopping_signal()?)
+    }
+
+    /// Returns the signal of Ctrl-C or Ctrl-\, if it has killed the witness.
+    pub(super) fn typed_signal(&mut self) -> Option<Signal> {
+        let signal = self.witness.as_mut()?.try_wait().ok()??.signal()?;
+        Signal::from_named_raw(signal)
+            .filter(|signal| matches!(*signal, Signal::INT | Signal::QUIT))
+    }
+
+    /// Takes the terminal from the command permanently, ends the witness, and returns its
+    /// [signal](Self::typed_signal). This works only while the command's process group exists.
+    pub(super) fn take_back(&mut self) -> Option<Signal> {
         self.is_wanted = false;
         // A background process that changes the foreground group is stopped by SIGTTOU, and
         // blocking that signal needs unsafe code. So join the foreground group for this one call. A
@@ -91,10 +121,13 @@ impl Terminal {
             self.give_to(original);
             _ = setpgid(None, Some(original));
         }
-        let Some(mut witness) = self.witness.take() else { return false };
         // The wait closes the standard input of the witness, which then exits unless it is stopped.
-        _ = kill_process(Pid::from_child(&witness), Signal::CONT);
-        witness.wait().is_ok_and(|status| status.signal() == Some(Signal::INT.as_raw()))
+        let witness = self.witness.as_mut()?;
+        if let Ok(None) = witness.try_wait() {
+            _ = kill_process(Pid::from_child(witness), Signal::CONT);
+            _ = witness.wait();
+        }
+        self.typed_signal()
     }
 
     fn foreground(&self) -> Option<Pid> {

@@ -104,12 +104,12 @@ impl Awaited {
         let Some(running) = job.in_session(deadline) else { return true };
         if !self.is_named && now() >= self.since + NAME_AFTER {
             self.is_named = true;
-            let names = Vec::from_iter(running.iter().take(MAX_NAMED).map(ToString::to_string));
+            let names = running.iter().take(MAX_NAMED).map(|process| format!(", {process}"));
+            let names = String::from_iter(names).replacen(',', ":", 1);
             let more = if running.len() > MAX_NAMED { ", ..." } else { "" };
             note(format!(
                 "kv_client: the command has exited, but the lock stays held until its processes \
-                 have too: {}{more}. To leave a daemon running, start it with `setsid -f`",
-                names.join(", ")
+                 have too{names}{more}. To leave a daemon running, start it with `setsid -f`"
             ));
         }
         false
