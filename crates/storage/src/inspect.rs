@@ -8,10 +8,11 @@ use kvstore_core::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_wire::entry::SnapshotId;
 
 use super::disk::{self, Disk};
+use super::foreign::is_own_snapshot;
 use super::key::KEY;
 use super::recovery::{self, Segment, Survey};
 use super::segment::{RecordKind, torn_tail};
-use super::snapshot_file::is_snapshot_name;
+use super::snapshot_file::{is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, is_recycled_name};
 use super::state::StoredBatch;
 use super::{MAX_SEGMENT_BYTES, OpenResult, Recovered, StorageOptions, recovered, wal};
@@ -204,6 +205,7 @@ fn files(
     let mut names = disk.list().unwrap_or_default();
     names.retain(|name| wal::segment_number(name).is_none());
     names.sort_unstable();
+    let current = snapshot.map(|snapshot| snapshot_name(snapshot.index));
     let report = |name: String| {
         let size_bytes = disk::file_bytes(disk, &name).ok();
         let is_useless = useless.contains(&name);
@@ -215,7 +217,11 @@ fn files(
             super::journal::JOURNAL => FileUse::Journal,
             SPARE => FileUse::Spare,
             name if is_recycled_name(name) => FileUse::Recycled,
-            name if is_snapshot_name(name) => FileUse::Snapshot,
+            name if current.as_deref() == Some(name)
+                || is_snapshot_name(name) && is_own_snapshot(disk, name) =>
+            {
+                FileUse::Snapshot
+            }
             _ => FileUse::Ignored,
         };
         FileReport { name, size_bytes, used_as }

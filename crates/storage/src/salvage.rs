@@ -17,6 +17,7 @@ use kvstore_wire::entry::{Entry, SnapshotId};
 use kvstore_wire::layout::take_whole;
 
 use super::disk::{self, Disk};
+use super::foreign::is_own_snapshot;
 use super::recovery::{check_format, list, open, read_snapshot, segment_numbers, unreadable};
 use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, scan_past_damage};
 use super::snapshot_file::snapshot_index;
@@ -105,6 +106,9 @@ pub fn salvage(disk: &mut dyn Disk) -> OpenResult<Salvaged> {
     files.sort_unstable();
     let mut newest_damaged = None;
     for (index, name) in files {
+        if !remains.named.iter().any(|id| id.index == index) && !is_own_snapshot(disk, &name) {
+            continue;
+        }
         match read_snapshot(disk, &name) {
             Ok((snapshot, id)) if id.index == index && !remains.contradicts(id) => {
                 let candidate = remains.replay(Some(snapshot));

@@ -91,6 +91,16 @@ fn file_that_is_only_named_like_a_snapshot_survives_a_restart() -> Result<()> {
     for (name, content) in files {
         fs::write(cluster.data(0).join(name), content)?;
     }
+    let mut restore = std::process::Command::new(kvstore_testkit::setup::program());
+    restore.arg("restore").arg(cluster.data(0)).args([
+        "--id",
+        "1",
+        "--port",
+        "15001",
+        "--data-dir",
+    ]);
+    restore.arg(cluster.directory().join("restored"));
+    ensure!(run(restore, b"")?.status == 0);
     cluster.start(0)?;
     ensure!(kv(&cluster, 0, "get key")?.text() == "value\n" && !snapshot.exists());
     for (name, content) in files {

@@ -119,11 +119,12 @@ fn inspect_behind_a_damaged_segment_still_describes_the_others() {
 fn inspect_of_leftovers_says_what_a_start_removes() {
     let mut node = Node::new(1, 5, 300);
     node.live().unwrap();
-    let unfinished = ["spare.tmp", "snapshot.tmp", "large.tmp", "0000000009.snap"];
+    let unfinished = ["spare.tmp", "snapshot.tmp", "large.tmp"];
     let foreign = ["notes.txt", "notes.tmp", "7.wal", "7.snap", "spare-7.wal", "restored-07.snap"];
-    for name in unfinished.into_iter().chain(foreign) {
+    for name in unfinished.into_iter().chain(foreign).chain(["1799431200.snap"]) {
         node.disk.put(name, vec![1; 10]);
     }
+    node.disk.put("0000000009.snap", file_at(9, Term(1)).1);
     node.disk.put("spare.wal", vec![0; 16 << 10]); // has the configured segment size, so it is kept
     let removed: Vec<String> = inspected(&node.disk)
         .files
