@@ -362,6 +362,9 @@ mod tests {
             "kv put -h -- --k",
             "kv lock -h -- true",
             "kv member remove 1 -h",
+            "kv member remove -h 1",
+            "kv -h put k v",
+            "kv backup -hourly.snap",
         ] {
             assert!(parse(line).unwrap_err().use_stderr(), "{line}");
         }
@@ -428,6 +431,8 @@ mod tests {
             "--client-id|c|--seq|1|get|k",
             "cas|k|v",
             "txn",
+            "scan|-count",
+            "put|-ttl|5s",
             "lock|job|--wait|1s|--no-wait|--|true",
             "cas|--absent|k|old|new",
             "bench|--reads|50",

@@ -1,16 +1,16 @@
 //! Tells a key or a value that starts with a dash from an option.
 //!
 //! An operand is data unless it is exactly one of our options, or looks like a misspelled long one.
-//! clap has no such rule: it either reads `-hello` as `-h`, or takes `--prefx` for a key. So a
-//! command line that clap rejects is parsed again, once to find its operands, once with
-//! placeholders to find its real errors, and once to get the result.
+//! clap has no such rule: it either reads `-hello` as `-h`, or takes `--prefx` for a key. So for a
+//! command line that clap rejects, this finds the operands, checks the rest of the line with
+//! placeholders for those that are data, and then parses it with dashes allowed.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 
 /// The longest name that counts as a misspelled option, in bytes. A random token is longer.
 const MAX_OPTION_BYTES: usize = 20;
@@ -18,9 +18,17 @@ const MAX_OPTION_BYTES: usize = 20;
 /// Parses `words` by the definition `command`, with the rule above.
 pub(crate) fn parse(command: &Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let permissive = with_dashes_in_data(command.clone()).disable_help_flag(true);
-    let mut data = operands(&permissive, words);
-    let has_operand = data.iter().any(|operand| operand != "-h" && operand != "--help");
-    data.retain(|operand| !resembles_option(operand));
+    let options = words.iter().take_while(|word| *word != "--").count();
+    let is_help =
+        |(at, word): &(usize, &OsString)| *at < options && (*word == "-h" || *word == "--help");
+    let (help, rest): (Vec<_>, Vec<_>) = words.iter().enumerate().partition(is_help);
+    let (subcommand, mut data) = operands(&permissive, rest.into_iter().map(|(_, word)| word));
+    // clap also takes any other word that starts with `-h` for the help.
+    let is_only_help = data.is_empty()
+        && (!help.is_empty() || !words.iter().any(|word| word.as_bytes().starts_with(b"-h")));
+    let names = command.get_arguments().chain(subcommand.get_arguments()).filter_map(Arg::get_long);
+    let one_dash = Vec::from_iter(names.map(|name| OsString::from(format!("-{name}"))));
+    data.retain(|operand| !resembles_option(operand) && !one_dash.contains(operand));
     let mut masked = words.to_vec();
     for word in masked.iter_mut().take_while(|word| *word != "--") {
         if word.as_bytes().starts_with(b"-") && data.contains(word) {
@@ -30,7 +38,7 @@ pub(crate) fn parse(command: &Command, words: &[OsString]) -> Result<ArgMatches,
     match command.clone().try_get_matches_from(masked) {
         Ok(_) => permissive.try_get_matches_from(words),
         // The help would exit with 0, which a script would take for the command's success.
-        Err(help) if !help.use_stderr() && has_operand => Err(clap::Error::raw(
+        Err(help) if !help.use_stderr() && !is_only_help => Err(clap::Error::raw(
             ErrorKind::ArgumentConflict,
             "-h and --help take no operands: remove those, or put `--` before your keys and values",
         )),
@@ -56,8 +64,11 @@ fn with_dashes_in_data(command: Command) -> Command {
     })
 }
 
-/// Returns the operands of the subcommand, as far as `words` are valid.
-fn operands(mut command: &Command, words: &[OsString]) -> Vec<OsString> {
+/// Returns the subcommand and its operands, as far as `words` are valid.
+fn operands<'a, 'w>(
+    mut command: &'a Command,
+    words: impl Iterator<Item = &'w OsString>,
+) -> (&'a Command, Vec<OsString>) {
     let matches =
         command.clone().ignore_errors(true).try_get_matches_from(words).unwrap_or_default();
     let mut matches = &matches;
@@ -68,11 +79,11 @@ fn operands(mut command: &Command, words: &[OsString]) -> Vec<OsString> {
     }
     let ids = command.get_positionals().map(|operand| operand.get_id().as_str());
     let typed = ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
-    typed.flat_map(|id| matches.get_raw(id)).flatten().map(OsStr::to_owned).collect()
+    (command, typed.flat_map(|id| matches.get_raw(id)).flatten().map(OsStr::to_owned).collect())
 }
 
 fn resembles_option(word: &OsStr) -> bool {
-    let Some(rest) = word.as_bytes().strip_prefix(b"--") else { return word == "-h" };
+    let Some(rest) = word.as_bytes().strip_prefix(b"--") else { return false };
     let name = rest.split(|byte| *byte == b'=').next().unwrap_or_default();
     name.first().is_some_and(u8::is_ascii_alphabetic)
         && name.len() <= MAX_OPTION_BYTES
