@@ -28,6 +28,8 @@ const METRICS_PERIOD: Duration = Duration::from_millis(100);
 pub(super) const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
 /// How often the node sends its state to the live view even if the state has not changed.
 const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
+/// The shortest time between two updates that viewers ask for, which limits the work that they cause.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state that the HTTP pages keep between requests.
 #[derive(Debug, Default)]
@@ -39,6 +41,8 @@ pub(crate) struct Pages {
     last_sent: Option<(Instant, serde_json::Value)>,
     /// When to check next whether the node state shown in the live view has changed.
     pub(crate) next_look: Instant,
+    /// When the latest update that a viewer has asked for was or is due.
+    hastened_at: Instant,
 }
 
 impl Pages {
@@ -92,10 +96,14 @@ impl Pages {
         }
     }
 
-    /// Makes an update of the live view due at `now`, even if nothing has changed.
+    /// Makes an update of the live view due, even if nothing has changed. It is due at `now`, unless
+    /// the previous one that a viewer has asked for is too recent.
     pub(crate) fn hasten_news(&mut self, now: Instant) {
         self.last_sent = None;
-        self.next_look = now;
+        if self.hastened_at <= now {
+            self.hastened_at = now.max(self.hastened_at + MIN_UPDATE_INTERVAL);
+        }
+        self.next_look = self.next_look.min(self.hastened_at);
     }
 
     /// Returns the node's state, event loop and latest turns as JSON if the live view is due an
