@@ -138,7 +138,7 @@ impl NodeOptions {
     }
 
     /// Sets the [root password](Self::with_root_password_file) and turns authentication on even if
-    /// the cluster has had users. Use it for one start of one node.
+    /// the cluster has had users. Use it for one start of each node that has the password.
     #[must_use]
     pub fn with_root_password_reset(self) -> Self {
         Self { resets_root: true, ..self }

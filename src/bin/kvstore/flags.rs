@@ -119,7 +119,13 @@ impl Flags {
     /// Drops the flags that concern only how the node serves, and that may need files or each
     /// other. A restore opens no port.
     pub(crate) fn without_serving(self) -> Self {
-        Self { users: UserFlags::default(), tls: ListenFlags::default(), insecure: true, ..self }
+        Self {
+            http: None,
+            users: UserFlags::default(),
+            tls: ListenFlags::default(),
+            insecure: true,
+            ..self
+        }
     }
 
     /// Returns the node's configuration. `system_memory_bytes` is the default of

@@ -15,7 +15,8 @@ pub struct UserFlags {
     /// file
     #[arg(long, value_name = "FILE")]
     pub root_password_file: Option<PathBuf>,
-    /// Set that password even if the cluster has users. Use it for one start of one node
+    /// Set that password even if the cluster has users. Use it for one start of each node that
+    /// has the password
     #[arg(long)]
     pub reset_root_password: bool,
     /// Seconds for which the token of a login stays valid without being used [default: 300]

@@ -340,7 +340,7 @@ const USERS: &[Description] = &[
         "reset-root-password",
         "false",
         "Set that password and turn authentication on even if the cluster has users. Use it for \
-         one start of one member.",
+         one start of each member that has the password.",
     ),
 ];
 
