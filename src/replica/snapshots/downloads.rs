@@ -426,7 +426,13 @@ impl Download {
         self.position = Some((encoder.id, encoder.offset..encoder.end()));
         match self.request {
             Some((waiter, offset)) if offset == encoder.offset => {
-                responder.as_of(encoder.revision).respond(waiter, encoder.response());
+                // A local export may include uncommitted entries, which no header may report.
+                match self.index {
+                    LogIndex::ZERO => responder.respond(waiter, encoder.response()),
+                    index => {
+                        responder.as_of(index, encoder.revision).respond(waiter, encoder.response())
+                    }
+                }
                 self.request = None;
                 self.used_at = Some(now);
             }

@@ -111,9 +111,9 @@ pub(crate) struct Responder<'a> {
 }
 
 impl Responder<'_> {
-    /// Returns a responder for responses that show the store as it was at `revision`.
-    pub(crate) fn as_of(&mut self, revision: Revision) -> Responder<'_> {
-        self.responses.at(Header { revision, ..self.header })
+    /// Returns a responder for responses that show the store as it was after the entry `index`.
+    pub(crate) fn as_of(&mut self, index: LogIndex, revision: Revision) -> Responder<'_> {
+        self.responses.at(Header { revision, index, ..self.header })
     }
 
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {

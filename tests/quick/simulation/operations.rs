@@ -244,7 +244,7 @@ impl Operations {
                 (resources.all(|resource| resource.used <= resource.limit), false)
             }
             (Asked::Backup(ExportStep::Begin), ResponseBody::ExportChunk { export, .. }) => {
-                (export.index.0 <= index, export.index.0 < record.floor)
+                (export.index.0 == index, export.index.0 < record.floor)
             }
             (
                 Asked::Backup(ExportStep::Read { export: asked, .. }),
