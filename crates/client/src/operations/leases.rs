@@ -1,7 +1,7 @@
 //! Leases: the single requests, and an [`AsyncLease`] that renews itself.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use kvstore_core::time;
 use kvstore_core::types::LeaseId;
@@ -95,8 +95,13 @@ impl AsyncClient {
     /// The same as [`AsyncClient::grant_lease`].
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease> {
         let client = self.for_coordination();
-        let sent = self.now();
-        let id = client.grant_lease(ttl).await?.value;
+        let grant = grant(rising_lease_id(), ttl);
+        let mut granting = client
+            .begin(|driver, now, deadline| driver.write(now, deadline, grant.clone(), None))?;
+        granting.outlives_future = true;
+        let sent = granting.began;
+        let reply = client.finish_write(granting, &grant).await?;
+        let id = reply.try_map(part!(Outcome::LeaseGranted { id, .. } => id))?.value;
         Ok(client.keep_lease(id, ttl, sent))
     }
 
@@ -154,6 +159,18 @@ impl Drop for Unconfirmed<'_> {
             self.client.shared().clean_up(|state| state.revoke_detached(id, self.client.timeout));
         }
     }
+}
+
+/// Returns a lease id that is unique among all clients, and usually higher than those of earlier
+/// calls. The keys of a lock's queue are then in the order of their arrival, which is the cheapest
+/// for the nodes.
+///
+/// The upper 35 bits count microseconds, and wrap every 9 hours. Only the cost depends on the clock.
+#[expect(clippy::disallowed_methods, reason = "the id must be unique among all clients")]
+pub(super) fn rising_lease_id() -> LeaseId {
+    const RANDOM_BITS: u32 = 28;
+    let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as i64;
+    LeaseId((micros << RANDOM_BITS) & i64::MAX | rand::random_range(1..1 << RANDOM_BITS))
 }
 
 fn grant(id: LeaseId, ttl: Duration) -> Operation {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -15,7 +15,7 @@ use kvstore_protocol::client::{
     Compare, EventKind, KeyRange, KeyValue, Range, SortTarget, StoreError, TxnResult,
 };
 
-use super::leases::AsyncLease;
+use super::leases::{AsyncLease, rising_lease_id};
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
@@ -195,17 +195,6 @@ fn prefix_of(name: &[u8]) -> Result<Bytes> {
         return Err(Rejection::Invalid.error("the name of the lock or election is empty"));
     }
     Ok([name, b"/"].concat().into())
-}
-
-/// Returns a lease id that is unique among all clients, and usually higher than those of earlier
-/// calls. A queue whose keys are in the order of their arrival is the cheapest for the nodes.
-///
-/// The upper 35 bits count microseconds, and wrap every 9 hours. Only the cost depends on the clock.
-#[expect(clippy::disallowed_methods, reason = "the id must be unique among all clients")]
-fn rising_lease_id() -> LeaseId {
-    const RANDOM_BITS: u32 = 28;
-    let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as i64;
-    LeaseId((micros << RANDOM_BITS) & i64::MAX | rand::random_range(1..1 << RANDOM_BITS))
 }
 
 /// A contender that is stopped when it is dropped.
