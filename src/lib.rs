@@ -58,8 +58,9 @@ pub use kvstore_client as client;
 #[cfg(feature = "certificates")]
 pub use self::embed::{CertificateError, CertificateRequest};
 pub use self::embed::{EmbeddedNode, NodeError, NodeErrorKind, NodeOptions, Restore, Restored};
+pub use self::replica::Condition;
 pub use self::server::config::NodeTls;
-pub use self::server::{Condition, Ending, NodeState};
+pub use self::server::{Ending, NodeState};
 
 /// **Not stable.** The node itself, for this project's programs and tests. Any release may change it.
 pub mod unstable {

@@ -8,7 +8,8 @@ use futures_channel::oneshot;
 use kvstore_core::time::{Clock, Instant};
 
 use super::error::{NodeError, NodeErrorKind};
-use crate::server::{Condition, Control, Ending, Monitor, NodeState, Stop};
+use crate::replica::State;
+use crate::server::{Control, Ending, Monitor, NodeState, Stop};
 
 /// The event loop counts as stuck if it has sent no metrics for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
@@ -44,10 +45,10 @@ impl Reports {
 
     fn state(&self) -> NodeState {
         match &self.state {
-            _ if self.result.is_some() => NodeState::without_loop(Condition::Stopped),
-            _ if self.is_stuck() => NodeState::without_loop(Condition::Stuck),
+            _ if self.result.is_some() => NodeState::without_loop(State::Leaving),
+            _ if self.is_stuck() => NodeState::without_loop(State::Hung),
             Some(state) => state.clone(),
-            None => NodeState::without_loop(Condition::Starting),
+            None => NodeState::without_loop(State::NoLeader),
         }
     }
 
@@ -106,7 +107,7 @@ impl Progress {
     /// Withdraws the reports of the event loop, which will make no further ones.
     pub(super) fn on_loop_ended(&self) {
         self.report(|reports| {
-            reports.state = Some(NodeState::without_loop(Condition::Stopped));
+            reports.state = Some(NodeState::without_loop(State::Leaving));
             reports.metrics = None;
         });
     }
@@ -218,12 +219,12 @@ mod tests {
     #[test]
     fn node_whose_loop_has_ended_reports_neither_service_nor_metrics() {
         let progress = Progress::default();
-        let serving = NodeState { is_serving: true, ..NodeState::without_loop(Condition::Serving) };
+        let serving = NodeState { is_serving: true, ..NodeState::without_loop(State::Serving) };
         progress.on_state(&serving);
         progress.on_metrics("kvstore_is_leader 1\n".to_owned());
         assert!(progress.state().is_serving && !progress.metrics().is_empty());
         progress.on_loop_ended();
-        assert_eq!(progress.state(), NodeState::without_loop(Condition::Stopped));
+        assert_eq!(progress.state(), NodeState::without_loop(State::Leaving));
         assert_eq!(progress.metrics(), "");
         assert!(progress.wait_until_serving(Duration::ZERO).is_none());
     }

@@ -29,6 +29,7 @@ use super::housekeeping::Housekeeping;
 use super::metrics::Activity;
 use super::node::Node;
 use super::startup::{LoadingResponder, RunError};
+use crate::replica::{Facts, State};
 
 /// The poll token with which background threads wake the event loop. No connection or listener uses
 /// this value.
@@ -125,7 +126,7 @@ impl Server {
         self.start_look_ups(now);
         self.serve_handle(now);
         if let Some(monitoring) = &mut self.housekeeping.monitoring {
-            monitoring.report(now, &self.node, self.is_leaving);
+            monitoring.report(now, &self.node);
         }
         self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
@@ -146,7 +147,7 @@ impl Server {
         } else if self.node.replica.authorizer().is_root_password_futile() {
             return Err(RunError::AuthenticationOff);
         } else if let Some((_, error)) =
-            self.displacement().filter(|_| self.node.bus.handle.is_none())
+            self.displacement(now).filter(|_| self.node.bus.handle.is_none())
         {
             // A program that has a handle learns of this through it, and stops the node itself.
             return Err(error);
@@ -161,12 +162,14 @@ impl Server {
 
     /// If this node must stop because its cluster has lost committed entries, returns the address of
     /// a member of that cluster, and the error to report.
-    pub(super) fn displacement(&self) -> Option<(String, RunError)> {
+    pub(super) fn displacement(&self, now: Instant) -> Option<(String, RunError)> {
         let replica = &self.node.replica;
-        let id = replica.displaced_by()?.id;
+        let id = replica.displaced_by(now)?.id;
         let address = replica.raft().log().member_record(id).map(|record| record.address.clone());
-        let (other, directory) = (replica.reports().names().label(id), self.directory.clone());
-        Some((address.unwrap_or_default(), RunError::Displaced { other, directory }))
+        let facts = Facts { directory: self.directory.clone(), ..replica.facts() };
+        let error =
+            RunError::Displaced { text: State::Displaced.text(&facts), directory: facts.directory };
+        Some((address.unwrap_or_default(), error))
     }
 }
 

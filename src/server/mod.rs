@@ -46,4 +46,4 @@ pub use self::metrics::{NodeMetrics, PeerMetrics};
 pub use self::startup::prepare_process;
 pub(crate) use self::startup::{PasswordError, read_root_hash};
 pub use self::startup::{Ports, RunError, StartError, config, take_ports, write_restored};
-pub use self::state::{Condition, Monitor, NodeState};
+pub use self::state::{Monitor, NodeState};

@@ -9,7 +9,7 @@ use kvstore_core::time::Instant;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{
-    ExportStep, RenewalResult, RequestBody, RequestError, RequestResult, ResponseBody,
+    ExportStep, Operation, RenewalResult, RequestBody, RequestError, RequestResult, ResponseBody,
     UnresponsiveLeader,
 };
 use kvstore_timer_wheel::TimerKey;
@@ -19,6 +19,7 @@ use crate::replica::leases::{self, Renewal};
 use crate::replica::requests::{Admission, KnownLeader, PendingRequest, Reachability};
 use crate::replica::transport::{Progress, Waiter};
 use crate::replica::users::is_checked_only_by_leader;
+use crate::replica::verdict::{Denial, Permission};
 use crate::replica::watches::NewWatch;
 
 impl Replica {
@@ -37,11 +38,20 @@ impl Replica {
         waiter: Waiter,
         mut pending: PendingRequest,
     ) -> RequestResult {
-        let is_out_of_service = self.raft.status().is_quarantined() || self.is_outdated;
-        if is_out_of_service && !pending.request.body.has(Flag::Unjoined) {
-            return Err(self.not_leader());
+        let (body, relay_target) = (&pending.request.body, self.relay_target(&pending));
+        let (route, timing) = (body.properties().route, self.timing_of(&pending));
+        let denial = self.verdict(now).denial(|permission| match relay_target {
+            _ if body.has(Flag::Unjoined) => false,
+            Some(_) => permission == Permission::Relay,
+            None => needs(body, timing, permission),
+        });
+        match denial {
+            Some(Denial::Redirect) => return Err(self.not_leader()),
+            Some(Denial::NoCluster) => return Err(RequestError::NoCluster(String::new())),
+            // A read waits in its queue.
+            Some(Denial::Wait) | None => {}
         }
-        if let Some(leader) = self.relay_target(&pending) {
+        if let Some(leader) = relay_target {
             // The leader checks the user, but it may have been started without the root password
             // and would then allow everything. So a node that is waiting for the root user checks
             // first.
@@ -55,20 +65,6 @@ impl Replica {
             }
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
-        }
-        let body = &pending.request.body;
-        let (route, timing) = (body.properties().route, self.timing_of(&pending));
-        // A node without data rejects the request immediately, so that the client tries another
-        // node.
-        let is_local =
-            route == Route::Given || matches!(body, RequestBody::Export(ExportStep::Begin));
-        let has_no_data =
-            self.join_record().is_none() || is_local && self.configuration().is_none();
-        if has_no_data && !body.has(Flag::Unjoined) {
-            return Err(RequestError::NoCluster(String::new()));
-        }
-        if self.is_blocked_by_dispute(body, timing) {
-            return Err(self.not_leader());
         }
         // ANCHOR: redirect
         match self.admission(now, route, timing, &pending) {
@@ -264,16 +260,38 @@ impl Replica {
     /// has seen a later term, because this node's leader is then about to be deposed.
     pub(super) fn on_parking_timeout(&mut self, now: Instant, slot: usize, timer: TimerKey) {
         let Some(pending) = self.requests.parking.take(slot, timer) else { return };
-        let is_outdated = pending
+        let is_deposed = pending
             .request
             .options
             .unresponsive_leader
             .is_some_and(|unresponsive| unresponsive.term > self.raft.term());
-        let error = if self.raft.status().hears_leader(now) && !is_outdated {
+        let error = if self.raft.status().hears_leader(now) && !is_deposed {
             self.not_leader()
         } else {
             RequestError::NoLeader
         };
         self.reject(pending.waiter(), error);
+    }
+}
+
+/// Returns whether a node needs `permission` to serve `body` with this `timing`.
+fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
+    use RequestBody as R;
+    match (permission, body) {
+        (Permission::Write, _) => true,
+        (Permission::Reveal, R::Write(write)) => matches!(
+            write.operation,
+            Operation::Txn(_) | Operation::CompareAndSet { .. } | Operation::Add { .. }
+        ),
+        // The operator needs these to log in and to repair the cluster.
+        (Permission::Read, R::LogIn { .. } | R::Roster { .. }) => false,
+        (Permission::Read, R::Watch { .. }) | (Permission::Local, R::Export(ExportStep::Begin)) => {
+            true
+        }
+        (Permission::Read, _) => timing == Timing::Read,
+        (Permission::Local, _) => body.properties().route == Route::Given,
+        (Permission::Vote | Permission::Campaign | Permission::Relay | Permission::Reveal, _) => {
+            false
+        }
     }
 }

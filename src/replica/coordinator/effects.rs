@@ -60,7 +60,7 @@ impl Replica {
         let now = self.propose_lease_entries(now, clock);
         self.serve_paced_writes(now);
         self.catch_up.request(&mut self.raft);
-        if !self.holds_reads() {
+        if !self.holds_reads(now) {
             self.requests.reads.request_read_index(&mut self.raft);
         }
         self.observations.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
@@ -226,7 +226,7 @@ impl Replica {
         self.check_integrity(now, transport);
         let worked = self.work_on_snapshots(now, clock, transport);
         self.storage.unless_lost(worked)?;
-        self.follow_directory(now, transport);
+        self.follow_verdict(now, transport);
         self.work_on_users(now, transport);
         self.leases.observe(&self.state, transport);
         self.maintain_log_and_memory(now)?;

@@ -15,7 +15,7 @@
 //! | `effects.rs` | the order of a turn's effects |
 //! | `steps.rs` | applies entries, and does the other work of those effects |
 //! | `quarantine.rs` | takes a wrong or disputed state out of service |
-//! | `lost_directory.rs` | takes a node with a lost or outdated data directory out of service |
+//! | `verdict.rs` | gathers the evidence for the node's verdict, and follows it |
 //! | `queries.rs` | read-only views for the server |
 //! | `invariants.rs` | checks the invariants, for the tests and the simulator |
 
@@ -25,7 +25,6 @@ mod effects;
 mod inputs;
 mod invariants;
 mod logins;
-mod lost_directory;
 mod quarantine;
 mod queries;
 mod reads;
@@ -33,6 +32,7 @@ mod relaying;
 mod renewals;
 mod responses;
 mod steps;
+mod verdict;
 mod waiting;
 mod writes;
 
@@ -59,6 +59,7 @@ use super::space::Space;
 use super::time::{ClusterClock, SessionExpiry, Timers};
 use super::transport::Responses;
 use super::users::{Authentication, UserOptions};
+use super::verdict::PeerEvidence;
 use super::watches::Watches;
 
 /// The settings for creating a replica.
@@ -147,8 +148,7 @@ pub struct Replica {
     is_scan_due: bool,
     /// Whether this node was [disputed](Replica::is_disputed) at the end of the last turn.
     was_disputed: bool,
-    /// See [`Replica::set_outdated`].
-    is_outdated: bool,
+    peer_evidence: PeerEvidence,
 
     observations: Observations,
 }
@@ -228,7 +228,7 @@ impl Replica {
             authentication,
             is_scan_due: false,
             was_disputed: false,
-            is_outdated: false,
+            peer_evidence: PeerEvidence::default(),
         })
     }
 }

@@ -17,14 +17,14 @@
 //! quarantined again before it serves a read.
 
 use kvstore_core::time::Instant;
-use kvstore_protocol::client::properties::Timing;
-use kvstore_protocol::client::{Command, Operation, RequestBody};
+use kvstore_protocol::client::Command;
 use kvstore_protocol::peer::SpaceLevel;
 use kvstore_raft::Priority;
 
 use super::Replica;
 use crate::replica::requests::Place;
 use crate::replica::transport::Transport;
+use crate::replica::verdict::{Denial, Permission};
 
 impl Replica {
     /// Checks the local state, advances the repair of any member, and reports to the other members.
@@ -76,26 +76,9 @@ impl Replica {
 
     /// Returns whether new linearizable reads must not ask for a read index yet. Without a leader
     /// they may, because that only sends them back to wait for one.
-    pub(super) fn holds_reads(&self) -> bool {
-        self.awaits_comparison() && self.leader().is_some()
-    }
-
-    /// Returns whether a dispute keeps this node from serving `body` with this `timing`. Stale reads
-    /// let the operator compare the members, and the effect of a plain write is the same on all.
-    pub(super) fn is_blocked_by_dispute(&self, body: &RequestBody, timing: Timing) -> bool {
-        self.is_disputed()
-            && match body {
-                RequestBody::Write(write) => {
-                    matches!(
-                        write.operation,
-                        Operation::Txn(_) | Operation::CompareAndSet { .. } | Operation::Add { .. }
-                    )
-                }
-                RequestBody::Watch { .. } => true,
-                // The operator needs these to log in and to repair the cluster.
-                RequestBody::LogIn { .. } | RequestBody::Roster { .. } => false,
-                _ => timing == Timing::Read,
-            }
+    pub(super) fn holds_reads(&self, now: Instant) -> bool {
+        self.verdict(now).denial(|it| it == Permission::Read) == Some(Denial::Wait)
+            && self.leader().is_some()
     }
 
     fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut dyn Transport) {

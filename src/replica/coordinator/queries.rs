@@ -33,7 +33,6 @@ impl Replica {
             slowness: &self.slowness,
             snapshots: &self.snapshots,
             space: &self.space,
-            storage: &self.storage,
             watches: &self.watches,
         }
     }
@@ -71,11 +70,10 @@ impl Replica {
         self.catch_up.is_complete(&self.raft)
     }
 
-    /// Returns a member whose cluster runs on without entries that this node knows to be committed.
-    /// This node must then stop, because its files may be the only copy of those entries. Without
-    /// its directory it must not, because that copy is in its memory.
-    pub fn displaced_by(&self) -> Option<Member> {
-        self.divergence.displaced_by().filter(|_| !self.has_lost_directory())
+    /// Returns a member whose cluster runs on without entries that this node knows to be committed,
+    /// if the verdict is that this node must stop for it.
+    pub fn displaced_by(&self, now: Instant) -> Option<Member> {
+        self.divergence.displaced_by().filter(|_| self.verdict(now).exits())
     }
 
     /// Returns whether this node has met a member whose log belongs to another history, and has had

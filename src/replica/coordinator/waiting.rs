@@ -41,7 +41,7 @@ impl Replica {
         match place {
             Place::Read => {
                 let reads = &self.requests.reads;
-                let may_ask = reads.needs_read_index() && !self.holds_reads();
+                let may_ask = reads.needs_read_index() && !self.holds_reads(now);
                 (may_ask || reads.has_answerable(self.raft.log().applied())) && self.has_state()
             }
             Place::LeaseArrival => !self.leases.arrived.is_empty(),

@@ -88,8 +88,8 @@ impl Divergence {
         names: &MemberNames,
         transport: &mut dyn Transport,
     ) {
-        self.has_split = raft.leader().is_none()
-            && (self.has_split || self.peers.values().any(|peer| peer.has_diverged));
+        self.has_split =
+            raft.leader().is_none() && (self.has_split || self.diverged().next().is_some());
         let log = raft.log();
         if !log.has_version_at(log.last_index(), LINEAGE_VERSION) {
             return;
@@ -121,6 +121,11 @@ impl Divergence {
         self.peers.get(&member).is_some_and(|peer| peer.has_diverged)
     }
 
+    /// Returns the members whose logs belong to another history.
+    pub(crate) fn diverged(&self) -> impl Iterator<Item = Member> {
+        self.peers.iter().filter(|(_, peer)| peer.has_diverged).map(|(member, _)| *member)
+    }
+
     /// Returns whether a member has diverged since this node last had a leader, even if it is gone.
     pub(crate) fn has_split(&self) -> bool {
         self.has_split
@@ -142,10 +147,10 @@ impl Divergence {
         local: Member,
         names: &MemberNames,
     ) -> impl Iterator<Item = Warning> {
-        self.peers.iter().filter(|(_, peer)| peer.has_diverged).map(move |(member, _)| Warning {
+        self.diverged().map(move |member| Warning {
             kind: WarningKind::Conflict,
             member: member.id.max(local.id),
-            message: describe(local, *member, names),
+            message: describe(local, member, names),
         })
     }
 }

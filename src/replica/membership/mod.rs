@@ -36,7 +36,7 @@ use kvstore_protocol::peer::PeerStatus;
 use kvstore_raft::Raft;
 use kvstore_storage::{Recovered, Storage};
 use kvstore_wire::cluster_version::VersionRange;
-use kvstore_wire::entry::{Configuration, Member, MemberRole};
+use kvstore_wire::entry::{Configuration, Goal, Member, MemberRole};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
 pub(super) use member_list::seen_members;
@@ -247,6 +247,18 @@ impl Membership {
     pub(super) fn end_turn(&mut self) {
         self.listed = None;
     }
+}
+
+/// Returns whether `member` is still joining the cluster, according to `configuration`.
+///
+/// A new voter is joining until it is promoted. A read-only member never votes, so it needs no
+/// promotion. A replacement node is joining until the node that it replaces has been removed,
+/// because the old node counts towards the majority until then.
+pub(crate) fn is_joining_in(configuration: &Configuration, member: Member) -> bool {
+    let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
+    let mut others = configuration.records().iter().filter(|other| other.id != member.id);
+    local.is_none_or(|local| local.role == MemberRole::Joining)
+        || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
 }
 
 /// Returns whether this node is still joining, according to its log. A joining node may be far

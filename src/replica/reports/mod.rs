@@ -21,10 +21,9 @@ mod top;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::{
-    MemberNames, RequestBody, RequestError, RequestResult, ResponseBody,
+    MemberNames, RequestBody, RequestError, RequestResult, ResponseBody, Warning,
 };
 use kvstore_raft::Raft;
-use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
 pub use self::counters::Counters;
@@ -48,6 +47,8 @@ pub(super) struct Observations {
     pub(super) counters: Counters,
     pub(super) event_log: EventLog,
     pub(super) slow_calls: SlowCalls,
+    /// The warning of the verdict at the end of the last turn.
+    pub(super) warning: Option<Warning>,
     /// The `Top` requests that have passed the permission check, until the server takes them.
     pub(super) top_requests: Vec<TopRequest>,
 }
@@ -60,6 +61,7 @@ impl Observations {
             counters: Counters::default(),
             event_log: EventLog::new(now, raft),
             slow_calls: SlowCalls::new(slow_call),
+            warning: None,
             top_requests: Vec::new(),
         }
     }
@@ -82,7 +84,6 @@ pub struct Reports<'a> {
     pub(super) slowness: &'a Slowness,
     pub(super) snapshots: &'a Snapshots,
     pub(super) space: &'a Space,
-    pub(super) storage: &'a Storage,
     pub(super) watches: &'a Watches,
 }
 

@@ -1,7 +1,7 @@
 //! The node's status, warnings and metrics.
 
 use kvstore_core::time::Instant;
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning, WarningKind};
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
 
 use super::Reports;
 use super::counters::Counters;
@@ -48,54 +48,17 @@ impl<'a> Reports<'a> {
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
         self.integrity
             .warnings(self.raft, self.names())
-            .chain(self.directory_warning())
+            .chain(self.observations.warning.clone())
             .chain(self.divergence.warnings(self.raft.member(), self.names()))
             .chain(self.space.warnings(self.raft, self.state, self.names()))
             .chain(self.slowness.warnings(now))
             .collect()
     }
 
-    /// Returns a warning if this node's data directory has been deleted, moved or replaced.
-    pub fn directory_warning(&self) -> Option<Warning> {
-        let (path, member) = (self.storage.lost_directory()?, self.raft.member().id);
-        let message = format!(
-            "node {} does not serve, because its files in {path} were deleted, moved or replaced. \
-             Move them back, or save its data before you stop it: see \
-             docs/operating/alerts.md#kvstoredatadirectorylost",
-            self.names().label(member)
-        );
-        Some(Warning { kind: WarningKind::LostDirectory, member, message })
-    }
-
     /// Returns whether this node knows of a member, possibly itself, that is quarantined or has
     /// different data.
     pub fn has_corruption_alarm(&self) -> bool {
         self.integrity.has_alarm(self.raft)
-    }
-
-    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
-    /// end.
-    pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
-        if self.raft.status().write_latency().is_hung(now) {
-            return Some("disk hangs");
-        }
-        self.should_restart_to_repair().then_some("quarantined")
-    }
-
-    /// Returns whether this node is quarantined, and a restart would help without doing harm.
-    ///
-    /// A restart fixes only damaged memory. If the node's digest differs from the majority's
-    /// instead, the cause may be in its files, and a restart would make it forget that they are
-    /// wrong. If there is an intact leader, that leader either repairs the node or may need its
-    /// vote to keep serving.
-    fn should_restart_to_repair(&self) -> bool {
-        let has_intact_leader = self
-            .raft
-            .leader()
-            .is_some_and(|leader| !self.raft.status().quarantined().contains_key(&leader));
-        self.raft.status().is_quarantined()
-            && self.snapshots.verification.has_found_corruption()
-            && !has_intact_leader
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

@@ -270,6 +270,13 @@ impl Space {
         Some(describe_low(member, names))
     }
 
+    /// Returns whether the quota or the memory is used up, or this node's disk is nearly full.
+    pub(crate) fn is_short(&self, raft: &Raft, state: &StateMachine) -> bool {
+        state.is_full()
+            || self.needed_voter_without_memory(raft).is_some() && is_large(state)
+            || self.disk_space.free_bytes < self.disk_space.reserve_bytes
+    }
+
     /// Rejects a write that adds data if this leader, or too many voters, are low on memory.
     pub(super) fn check_memory(
         &self,

@@ -149,7 +149,7 @@ impl Server {
     /// Handles the requests that came through the handle, and reports to it if that is due.
     pub(super) fn serve_handle(&mut self, now: Instant) {
         let Some(handle) = self.node.bus.handle.clone() else { return };
-        if let Some(displacement) = self.displacement() {
+        if let Some(displacement) = self.displacement(now) {
             handle.set_displacement(displacement);
         }
         let Self { reactor, node, housekeeping, .. } = self;

@@ -3,16 +3,13 @@
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_protocol::client::{Warning, WarningKind};
 
 use super::REPORT_PERIOD;
-use crate::replica::Transport;
-use crate::server::http::not_ready_reason;
+use crate::replica::State;
 use crate::server::node::Node;
-use crate::server::peers::Standing;
-use crate::server::state::{Condition, Monitor, NodeState};
+use crate::server::state::{Monitor, NodeState};
 
-/// How long a busy node keeps a [`Condition`] while its readiness does not change. Finding it takes
+/// How long a busy node keeps a condition while its readiness does not change. Describing it takes
 /// too long for every turn.
 const CONDITION_PERIOD: Duration = Duration::from_millis(50);
 
@@ -26,68 +23,34 @@ pub(in crate::server) struct Monitoring {
 
 impl Monitoring {
     pub(in crate::server) fn new(monitor: Arc<dyn Monitor>) -> Self {
-        let state = NodeState::without_loop(Condition::Starting);
+        let state = NodeState::without_loop(State::NoLeader);
         Self { monitor, state, condition_at: Instant::ZERO, metrics_at: Instant::ZERO }
     }
 
     /// Reports what has changed in this turn.
-    pub(in crate::server) fn report(&mut self, now: Instant, node: &Node, is_leaving: bool) {
+    pub(in crate::server) fn report(&mut self, now: Instant, node: &Node) {
         let (replica, store) = (&node.replica, node.replica.state());
-        let is_serving = !is_leaving && not_ready_reason(replica, now).is_none();
-        let condition = if is_leaving {
-            Condition::Stopped
-        } else if is_serving != self.state.is_serving || now >= self.condition_at {
-            self.condition_at = now + CONDITION_PERIOD;
-            condition(now, node, is_serving)
-        } else {
-            self.state.condition.clone()
-        };
-        let state = NodeState {
-            is_serving,
-            condition,
-            leader: replica.leader().map(|leader| leader.id),
-            used_bytes: store.live_bytes(),
-            quota_bytes: store.quota_bytes(),
-        };
+        let verdict = replica.verdict(now);
+        let is_serving = verdict.not_ready_reason().is_none();
+        let has_flipped = is_serving != self.state.is_serving;
+        let (leader, used_bytes, quota_bytes) =
+            (replica.leader().map(|leader| leader.id), store.live_bytes(), store.quota_bytes());
         // A caller that sees the node serve must find metrics that say so too.
-        if now >= self.metrics_at || is_serving != self.state.is_serving {
+        if now >= self.metrics_at || has_flipped {
             self.metrics_at = now + REPORT_PERIOD;
             self.monitor.on_metrics(node.metrics().page.finish());
         }
+        let (condition, text) =
+            if has_flipped || now >= self.condition_at || verdict.holds(State::Leaving) {
+                self.condition_at = now + CONDITION_PERIOD;
+                verdict.state().describe(&replica.facts())
+            } else {
+                (self.state.condition.clone(), self.state.text.clone())
+            };
+        let state = NodeState { is_serving, condition, leader, used_bytes, quota_bytes, text };
         if state != self.state {
             self.monitor.on_state(&state);
             self.state = state;
         }
-    }
-}
-
-/// Returns the condition that the operator should deal with first.
-fn condition(now: Instant, Node { replica, bus, .. }: &Node, is_serving: bool) -> Condition {
-    let status = replica.reports().status(now);
-    let is_conflict = |warning: &Warning| warning.kind == WarningKind::Conflict;
-    let conflict = status.warnings.into_iter().chain(bus.warnings()).find(is_conflict);
-    let standing = bus.links.peers.standing(now);
-    if replica.has_lost_directory() {
-        Condition::DirectoryLost
-    } else if replica.reports().restart_reason(now).is_some() {
-        Condition::Stuck
-    } else if replica.exit_at().is_some() {
-        Condition::Stopped
-    } else if !is_serving && standing == Standing::WrongDirectory {
-        Condition::NeedsReplacement
-    } else if let Some(warning) = conflict {
-        Condition::Conflict(warning.message)
-    } else if replica.raft().status().is_quarantined() || replica.is_disputed() {
-        Condition::Quarantined
-    } else if !is_serving {
-        match standing {
-            Standing::NotInvited => Condition::NotInvited,
-            Standing::Missing(addresses) => Condition::WaitingForMembers(addresses),
-            Standing::Accepted | Standing::WrongDirectory => Condition::Starting,
-        }
-    } else if !status.quota.alarm.is_empty() || status.disk.free_bytes < status.disk.reserve_bytes {
-        Condition::OutOfSpace
-    } else {
-        Condition::Serving
     }
 }

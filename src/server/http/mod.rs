@@ -12,7 +12,6 @@ mod protocol;
 pub(super) use self::connections::{
     HttpConnections, VIEWER_OUTPUT_BYTES, Visitor, reject_plain_text,
 };
-pub(super) use self::pages::not_ready_reason;
 pub use self::pages::view_html;
 pub(super) use self::pages::{Pages, view_page, yes_or_no};
 pub(super) use self::protocol::is_first_byte;

@@ -8,8 +8,7 @@ use kvstore_protocol::hello::MemberAddress;
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
-use crate::replica::Replica;
-use crate::server::metrics::{NodeRef, is_joining, prometheus};
+use crate::server::metrics::{NodeRef, prometheus};
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets
 /// their data as HTML.
@@ -57,8 +56,8 @@ impl Pages {
     ) -> HttpResponse {
         match page {
             HttpRoute::View(_) => view_page(""),
-            HttpRoute::Alive => yes_or_no(node.replica.reports().restart_reason(now)),
-            HttpRoute::Ready => yes_or_no(not_ready_reason(node.replica, now)),
+            HttpRoute::Alive => yes_or_no(node.replica.verdict(now).restart_reason()),
+            HttpRoute::Ready => yes_or_no(node.replica.verdict(now).not_ready_reason()),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been
                 // replaced.
@@ -183,36 +182,6 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
     }
 }
 
-/// Returns why this node is not ready to serve clients, or `None` if it is ready.
-pub(crate) fn not_ready_reason(replica: &Replica, now: Instant) -> Option<&'static str> {
-    let raft = replica.raft();
-    if let Some(reason) = replica.reports().restart_reason(now) {
-        Some(reason)
-    } else if replica.exit_at().is_some() || replica.authorizer().is_root_password_futile() {
-        Some("leaving")
-    } else if replica.has_lost_directory() {
-        Some("data directory lost")
-    } else if replica.is_outdated() {
-        Some("data directory outdated")
-    } else if replica.join_record().is_none() {
-        Some("not bootstrapped")
-    } else if raft.status().is_quarantined() {
-        Some("quarantined")
-    } else if replica.leader().is_none() {
-        Some("no leader")
-    } else if replica.is_disputed() {
-        Some("data differs")
-    } else if !replica.has_caught_up() || replica.awaits_comparison() || !replica.has_state() {
-        Some("catching up")
-    } else if raft.log().configurations().any(|listed| is_joining(listed, raft.member())) {
-        // Uncommitted configurations count too. Until this node's promotion to voter is
-        // committed, stopping another node could undo it.
-        Some("joining")
-    } else {
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
@@ -226,7 +195,9 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::replica::{ClientConnection, ReplicaOptions, SnapshotOptions, Transport};
+    use crate::replica::{
+        ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport, is_joining_in,
+    };
     use kvstore_store::SessionLimits;
 
     const NOW: Instant = Instant::ZERO;
@@ -323,14 +294,14 @@ mod tests {
     fn node_is_ready_after_applying_its_first_read_index() {
         let directory = TempDir::new().unwrap();
         let mut replica = follower(&directory);
-        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("not bootstrapped"));
+        assert_eq!(replica.verdict(NOW).not_ready_reason(), Some("not bootstrapped"));
         let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
         let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();
         let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration.clone() };
         replica.on_message(NOW, member(1), PeerMessage::JoinAccept(join_accept));
         turn(&mut replica);
-        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("no leader"));
+        assert_eq!(replica.verdict(NOW).not_ready_reason(), Some("no leader"));
         let entry = |index, term, payload| {
             Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload)
         };
@@ -343,10 +314,10 @@ mod tests {
         for (message, missing) in [(late, Some("catching up")), (all, None)] {
             replica.on_message(NOW, member(1), message);
             turn(&mut replica);
-            assert_eq!(not_ready_reason(&replica, Instant::ZERO), missing);
+            assert_eq!(replica.verdict(NOW).not_ready_reason(), missing);
         }
         replica.begin_leadership_transfer(NOW);
-        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("leaving"));
+        assert_eq!(replica.verdict(NOW).not_ready_reason(), Some("leaving"));
     }
 
     #[test]
@@ -394,14 +365,14 @@ mod tests {
             replica.on_message(NOW, leader, message);
             turn(&mut replica);
             assert_eq!(
-                not_ready_reason(&replica, Instant::ZERO),
+                replica.verdict(NOW).not_ready_reason(),
                 expected,
                 "after entry {}",
                 last + 1
             );
         }
         let local = replica.raft().member();
-        assert!(is_joining(&configuration(Joining, false), local));
-        assert!(!is_joining(&configuration(Reader, false), local));
+        assert!(is_joining_in(&configuration(Joining, false), local));
+        assert!(!is_joining_in(&configuration(Reader, false), local));
     }
 }

@@ -23,4 +23,4 @@ pub use self::traffic::PeerMetrics;
 pub(super) use self::traffic::{HandshakeCounts, PeerTraffic, RequestCounts, request_kind};
 pub(super) use self::turn_trace::{Activity, MessageKind, TurnTrace};
 pub(super) use self::turns::Turns;
-pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};
+pub(super) use self::view::{NetworkMetrics, NodeRef};

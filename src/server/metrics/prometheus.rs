@@ -15,7 +15,8 @@ use kvstore_store::OperationCounts;
 use kvstore_tls::unix_now;
 use kvstore_wire::entry::{Configuration, Member};
 
-use super::{NodeRef, PeerMetrics, is_joining};
+use super::{NodeRef, PeerMetrics};
+use crate::replica::{State, is_joining_in};
 
 /// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -150,7 +151,8 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         counters.quarantines,
     );
     let help = "1 while this node's data directory is deleted, moved or replaced, else 0.";
-    out.gauge("data_directory_lost", help, u8::from(node.replica.has_lost_directory()));
+    let is_lost = node.replica.verdict(node.now).holds(State::DirectoryLost);
+    out.gauge("data_directory_lost", help, u8::from(is_lost));
     let help = "1 while this member's cluster and another one claim the same address, else 0.";
     let has_conflict = status.warnings.iter().any(|it| it.kind == WarningKind::Conflict);
     out.gauge("cluster_conflict", help, u8::from(has_conflict));
@@ -191,7 +193,7 @@ fn quorum(out: &mut Exposition, node: &NodeRef<'_>) {
             voters.iter().filter(|voter| **voter == local || node.network.hears(**voter)).count();
         out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
     }
-    let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
+    let is_joining = configuration.is_none_or(|configuration| is_joining_in(configuration, local));
     out.gauge("is_joining", "1 while this node is still joining, else 0.", u8::from(is_joining));
 }
 

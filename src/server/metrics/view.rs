@@ -3,7 +3,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::NodeStatus;
-use kvstore_wire::entry::{Configuration, Goal, Member, MemberRole};
+use kvstore_wire::entry::Member;
 use litemap::LiteMap;
 
 use super::turns::Turns;
@@ -50,16 +50,4 @@ impl NodeRef<'_> {
         }
         status
     }
-}
-
-/// Returns whether `member` is still joining the cluster, according to `configuration`.
-///
-/// A new voter is joining until it is promoted. A read-only member never votes, so it needs no
-/// promotion. A replacement node is joining until the node that it replaces has been removed,
-/// because the old node counts towards the majority until then.
-pub(crate) fn is_joining(configuration: &Configuration, member: Member) -> bool {
-    let local = configuration.record(member.id).filter(|local| local.member() == Some(member));
-    let mut others = configuration.records().iter().filter(|other| other.id != member.id);
-    local.is_none_or(|local| local.role == MemberRole::Joining)
-        || others.any(|other| other.goal == Some(Goal::ReplacedBy(member.id)))
 }

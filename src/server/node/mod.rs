@@ -22,7 +22,7 @@ use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::metrics::{Activity, Turns};
 use super::peers::MembershipView;
-use crate::replica::{ClientConnection, Replica, TopRequest, Transport};
+use crate::replica::{ClientConnection, Permission, Replica, TopRequest, Transport};
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining
 /// input waits for the next turn. Under heavy load, this budget determines how long a turn takes,
@@ -208,10 +208,11 @@ impl Node {
         self.bus.begin_step("fire_timers", clock);
         self.bus.fire_timers(now);
         self.deliver(now);
+        self.replica.set_peer_evidence(self.bus.links.peers.evidence(now));
         let leader = self.replica.leader();
         let is_awaited = match leader {
             Some(leader) => self.bus.has_unread(leader),
-            None => self.bus.links.peers.may_be_clone(now),
+            None => !self.replica.verdict(now).may(Permission::Campaign),
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
@@ -239,7 +240,6 @@ impl Node {
     /// Carries out the replica's effects for this turn, then passes its new state and membership to
     /// the message bus and flushes the output.
     fn process_ready(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> WriteResult {
-        self.replica.set_outdated(self.bus.links.peers.is_outdated(now));
         self.replica.process_ready(now, clock, &mut self.bus)?;
         self.bus.links.peers.set_history_has_split(self.replica.has_history_split());
         self.bus.set_peer_status(

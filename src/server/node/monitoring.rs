@@ -111,7 +111,7 @@ impl Node {
     pub(in crate::server) fn report(&self, now: Instant) -> Report {
         Report {
             metrics: Some(self.metrics().into()),
-            restart_reason: self.replica.reports().restart_reason(now),
+            restart_reason: self.replica.verdict(now).restart_reason(),
             has_lost_directory: self.replica.has_lost_directory(),
         }
     }

@@ -25,7 +25,7 @@
 //! | 2. Hello | The hello must name a member of this cluster, with its key and without a rollback. | `may_link` in `trust/hello_checks.rs` |
 //! | 3. Address, outgoing | This node has dialled, and must trust the member at the dialled address. | `check_place` in `trust/moved_members.rs` |
 //! | 3. Address, incoming | The connection is a *claim*, and is not read until a dial-back confirms it. | the three steps below |
-//! | 3a. Ask | This node dials back to the addresses at which the member may be. | `standing` in `claims/where_to_ask.rs` |
+//! | 3a. Ask | This node dials back to the addresses at which the member may be. | `prospect` in `claims/where_to_ask.rs` |
 //! | 3b. Confirm | The node there confirms the dials that it has made and meant for this node. | `confirmation` in `trust/moved_members.rs` |
 //! | 3c. Judge | The response must count at that address, and confirm the claim's dial and boot number. Step 2 is then repeated. | `claims_decided_by` in `claims/`, and `decide_claim` in `coordinator/dial_backs.rs` |
 //! | 4. Link | The connection is now *verified*. If the member has two, both ends keep the same one. | `choose_link` in `links/` |
@@ -68,7 +68,7 @@ pub use self::addresses::{PeerEntry, warn_of_list};
 pub use self::bootstrap::dial_wait;
 #[cfg(test)]
 pub(super) use self::coordinator::tests;
-pub use self::coordinator::{Guest, Peers, Standing};
+pub use self::coordinator::{Guest, Peers};
 pub(super) use self::driver::PeerDriver;
 pub use self::effect::Effect;
 pub(crate) use self::identity::addresses_except;

@@ -158,14 +158,10 @@ pub enum RunError {
     )]
     AuthenticationOff,
     /// The cluster has lost committed entries that this node has, and has run on without them.
-    #[error(
-        "this node has committed writes that the cluster of node {other} lacks, because a member \
-         was started on an old copy of its directory. {directory} may have the only copy of those \
-         writes, so keep it, and see \"After a rollback\" in docs/operating/operations.md"
-    )]
+    #[error("{text}")]
     Displaced {
-        /// The name of a member of the cluster that has run on.
-        other: String,
+        /// The cause, and its remedy.
+        text: String,
         /// This node's data directory.
         directory: String,
     },

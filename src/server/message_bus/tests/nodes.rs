@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use kvstore_protocol::peer::JoinAccept;
 
 use super::*;
+use crate::replica::State;
 use crate::server::peers::dial_wait;
 
 #[test]
@@ -388,8 +389,8 @@ fn clone_of_the_only_voter_exits_while_the_original_runs() {
         only_voter_elsewhere(&mut world, list);
         let now = world.now;
         assert!(
-            world.node(2).bus.links.peers.may_be_clone(now)
-                && !world.node(1).bus.links.peers.may_be_clone(now)
+            world.node(2).bus.links.peers.evidence(now).states.contains(&State::MayBeClone)
+                && !world.node(1).bus.links.peers.evidence(now).states.contains(&State::MayBeClone)
         );
         world.pass(10);
         let inbound = world.inbound(2);
@@ -429,7 +430,8 @@ fn moved_only_voter_waits_until_its_old_address_refuses_or_two_seconds_pass() {
         let _idle = is_idle.then(|| world.network.listen(address(1)));
         only_voter_elsewhere(&mut world, &[]);
         let began = world.now;
-        while world.nodes[0].bus.links.peers.may_be_clone(world.now) {
+        while world.nodes[0].bus.links.peers.evidence(world.now).states.contains(&State::MayBeClone)
+        {
             world.pass(1);
         }
         assert_eq!(world.now.since(began).as_millis(), wait);

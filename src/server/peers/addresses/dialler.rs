@@ -79,7 +79,7 @@ pub(crate) struct Dial {
     pub number: DialNumber,
     /// Whether this node joined a cluster after the dial began. If so, its first hello may name no
     /// cluster, and a second hello must be sent.
-    pub is_outdated: bool,
+    pub needs_new_hello: bool,
     /// Whether the dial arrived at this node's listener, which means that this node has dialled
     /// itself.
     pub leads_here: bool,
@@ -301,7 +301,7 @@ impl Dialler {
     pub(crate) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
-            dial.is_outdated = true;
+            dial.needs_new_hello = true;
         }
     }
 
@@ -528,7 +528,7 @@ mod tests {
         connection: ConnectionId { generation: 1, slot: 1 },
         address: SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9002),
         number: DialNumber(7),
-        is_outdated: false,
+        needs_new_hello: false,
         leads_here: false,
     };
 

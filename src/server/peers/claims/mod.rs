@@ -92,9 +92,9 @@ impl<'a> Verifier<'a> {
     }
 
     /// Returns whether a dial-back to `slot` may confirm connections that claim to be `member`.
-    /// [`Self::standing`] decides.
+    /// [`Self::prospect`] decides.
     pub(super) fn should_ask(self, slot: usize, member: Member) -> bool {
-        self.standing(slot, member).should_ask()
+        self.prospect(slot, member).should_ask()
     }
 
     /// Returns the socket addresses at which an unverified connection is being verified.

@@ -13,7 +13,7 @@ use crate::server::peers::trust::AlternateAddresses;
 
 /// How one address relates to the member that an incoming connection claims to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Prospect {
     /// The log records the member at this address.
     Recorded,
     /// The member is trusted only at its address in the log: nothing shows that it has left, or its
@@ -38,7 +38,7 @@ pub(super) enum Standing {
     Unassigned,
 }
 
-impl Standing {
+impl Prospect {
     /// Returns whether this node asks the member at the address.
     pub(super) fn should_ask(self) -> bool {
         match self {
@@ -55,7 +55,7 @@ impl Standing {
 
 impl Verifier<'_> {
     /// Returns how the address of `slot` relates to `member`. The first case that applies counts.
-    pub(super) fn standing(self, slot: usize, member: Member) -> Standing {
+    pub(super) fn prospect(self, slot: usize, member: Member) -> Prospect {
         use AlternateAddresses::{Listed, No};
         let here = &self.book[slot];
         let is_at = |dialler: &Dialler| {
@@ -66,16 +66,16 @@ impl Verifier<'_> {
         let may_move_to =
             self.view.is_member().then(|| self.book.alternate_addresses(self.view, member));
         match may_move_to {
-            Some(_) if here.is_recorded_for(member.id) => Standing::Recorded,
-            Some(No) => Standing::OnlyRecordedIsTrusted,
-            Some(Listed) if !self.is_approved(here, member) => Standing::MoveNotApproved,
-            Some(_) if self.is_advertised(here, member) && !here.is_local() => Standing::Advertised,
-            _ if is_at(here) => Standing::ExpectedOrLastSeen,
-            _ if here.expected().is_some() => Standing::AssignedToAnother,
-            _ if here.is_local() => Standing::ThisNode,
-            _ if self.is_taken(here) => Standing::TakenByLinkedNode,
-            None if self.book.iter().any(is_at) => Standing::KnownElsewhere,
-            _ => Standing::Unassigned,
+            Some(_) if here.is_recorded_for(member.id) => Prospect::Recorded,
+            Some(No) => Prospect::OnlyRecordedIsTrusted,
+            Some(Listed) if !self.is_approved(here, member) => Prospect::MoveNotApproved,
+            Some(_) if self.is_advertised(here, member) && !here.is_local() => Prospect::Advertised,
+            _ if is_at(here) => Prospect::ExpectedOrLastSeen,
+            _ if here.expected().is_some() => Prospect::AssignedToAnother,
+            _ if here.is_local() => Prospect::ThisNode,
+            _ if self.is_taken(here) => Prospect::TakenByLinkedNode,
+            None if self.book.iter().any(is_at) => Prospect::KnownElsewhere,
+            _ => Prospect::Unassigned,
         }
     }
 
@@ -153,10 +153,10 @@ mod tests {
             Self { view, book, links: LinkTable::default(), claims: LiteMap::new() }
         }
 
-        fn standings(&self) -> Vec<Standing> {
+        fn prospects(&self) -> Vec<Prospect> {
             let Self { view, book, links, claims } = self;
             let verifier = Verifier { view, book, links, claims };
-            book.slots().map(|slot| verifier.standing(slot, member(2))).collect()
+            book.slots().map(|slot| verifier.prospect(slot, member(2))).collect()
         }
     }
 
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn member_is_asked_at_more_addresses_as_the_evidence_of_a_move_grows() {
-        use Standing::*;
+        use Prospect::*;
         let voters = vec![voter(1, "one:9"), voter(2, "two:9"), voter(3, "three:9")];
         let membership = membership_of(&configuration_of(voters));
         let mut node = Node::new(membership, &["two:9", "three:9", "spare:9"]);
@@ -172,30 +172,30 @@ mod tests {
         node.book.slot_of_claimed(&hello);
         node.claims.insert(CONNECTION, Claim { hello, since: Instant::ZERO });
         assert_eq!(
-            node.standings(),
+            node.prospects(),
             [Recorded, OnlyRecordedIsTrusted, OnlyRecordedIsTrusted, OnlyRecordedIsTrusted]
         );
         node.book[0].seen = ProbeResult::NoResponse;
-        assert_eq!(node.standings(), [Recorded, AssignedToAnother, Unassigned, MoveNotApproved]);
+        assert_eq!(node.prospects(), [Recorded, AssignedToAnother, Unassigned, MoveNotApproved]);
         node.book[0].seen = ProbeResult::ConnectionRefused;
-        assert_eq!(node.standings(), [Recorded, AssignedToAnother, Unassigned, Advertised]);
+        assert_eq!(node.prospects(), [Recorded, AssignedToAnother, Unassigned, Advertised]);
     }
 
     #[test]
     fn node_without_a_cluster_asks_wherever_the_member_could_be() {
-        use Standing::*;
+        use Prospect::*;
         let mut node = Node::new(MembershipView::default(), &["a:9", "b:9", "c:9", "d:9"]);
-        assert_eq!(node.standings(), [Unassigned; 4]);
+        assert_eq!(node.prospects(), [Unassigned; 4]);
         node.book[0].on_reached_self();
         node.book[1].on_handshake(member(3));
-        assert_eq!(node.standings(), [ThisNode, Unassigned, Unassigned, Unassigned]);
+        assert_eq!(node.prospects(), [ThisNode, Unassigned, Unassigned, Unassigned]);
         node.book[1].report = Some(hello(3, 1));
         node.links
             .insert(CONNECTION, EstablishedConnection::new(hello(3, 1), true, true, Instant::ZERO));
         node.links.choose_link(member(3), &mut node.view, &mut node.book, &mut Vec::new());
         node.book[2].on_handshake(member(2));
         assert_eq!(
-            node.standings(),
+            node.prospects(),
             [ThisNode, TakenByLinkedNode, ExpectedOrLastSeen, KnownElsewhere]
         );
     }

@@ -60,7 +60,7 @@ impl Peers {
         slot: Option<usize>,
         rejection: &Reject,
     ) -> Option<LogIndex> {
-        self.note_standing(now, rejection);
+        self.note_hearsay(now, rejection);
         if rejection.reason == RejectReason::WrongCluster
             && let Some(dialler) = slot.map(|slot| &self.book[slot])
             && self.is_member()

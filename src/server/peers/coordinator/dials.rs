@@ -83,7 +83,7 @@ impl Peers {
             connection,
             address,
             number,
-            is_outdated: false,
+            needs_new_hello: false,
             leads_here: false,
         });
         address

@@ -72,7 +72,7 @@ impl Peers {
             self.book[slot].report = Some(hello.clone());
         }
         let dial = self.book[slot].dial();
-        if dial.is_some_and(|dial| dial.is_outdated) {
+        if dial.is_some_and(|dial| dial.needs_new_hello) {
             self.effects.push(Effect::Hello(connection));
         }
         let is_address_verified = self.is_at(slot, &hello.advertise, dial.map(|dial| dial.address));

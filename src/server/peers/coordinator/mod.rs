@@ -3,16 +3,16 @@
 mod closing;
 mod dial_backs;
 mod dials;
+mod evidence;
 mod guests;
 mod hellos;
-mod standing;
 
 use std::collections::BTreeSet;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::client::Warning;
+use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::hello::{DialNumber, PeerHello};
 use kvstore_wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
 use litemap::LiteMap;
@@ -20,7 +20,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 pub use self::guests::Guest;
-pub use self::standing::Standing;
+use crate::replica::State;
 use crate::server::peers::addresses::{AddressBook, Dialler, PeerEntry, ProbeResult};
 use crate::server::peers::bootstrap::{Discovery, Veto, WaitReason};
 use crate::server::peers::claims::Claim;
@@ -64,7 +64,7 @@ pub struct Peers {
     /// See [`Peers::set_history_has_split`].
     has_history_split: bool,
     /// What the latest rejection has said about this node, and until when that counts.
-    reported_standing: Option<(Instant, Standing)>,
+    hearsay: Option<(Instant, Option<State>)>,
     /// See [`Peers::stay_alone`].
     stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
@@ -100,7 +100,7 @@ impl Peers {
             rivals: Rivals::default(),
             leads_despite_rollback: false,
             has_history_split: false,
-            reported_standing: None,
+            hearsay: None,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: LiteMap::new(),
@@ -229,33 +229,15 @@ impl Peers {
         self.view.hello(dial, met)
     }
 
-    /// Returns whether this node's data directory may have been cloned from a running node, or may be
-    /// an old copy. This node must not become leader until that is ruled out.
-    pub fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.clone_check.may_be_clone(now, &self.book)
-            || self.awaits_later_members()
-            || self.is_outdated(now)
-    }
-
     /// Returns whether the wait for a dial after this node's start still lasts.
     pub fn awaits_dials(&self) -> bool {
         self.discovery.awaits_dials()
     }
 
-    /// Returns whether this only voter still waits after its start for a dial from members that have
-    /// joined since its directory was copied. Without the cluster's secret, they could prove nothing.
-    fn awaits_later_members(&self) -> bool {
-        self.awaits_dials() && self.view.is_only_voter() && self.view.membership.secret().is_some()
-    }
-
-    /// Returns whether callers currently prove that this node's data directory is an old copy.
-    pub fn is_outdated(&self, now: Instant) -> bool {
-        self.rivals.is_outdated(now)
-    }
-
-    /// Returns a warning for each cluster that currently claims an address of this one.
-    pub(crate) fn conflicts(&self, now: Instant) -> Vec<Warning> {
-        self.rivals.warnings(now, &self.view)
+    /// Returns a warning if another cluster currently claims an address of this one.
+    pub(crate) fn conflict(&self, now: Instant) -> Option<Warning> {
+        let message = self.rivals.other_cluster(now)?.clone();
+        Some(Warning { kind: WarningKind::Conflict, member: self.view.local_id(), message })
     }
 
     /// Returns whether failed dials are expected: before this node has a cluster, and while it

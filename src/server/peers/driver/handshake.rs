@@ -75,7 +75,7 @@ impl PeerDriver {
             }
             // Challenge the node to prove its key, unless its build is too old: it is then rejected
             // whatever it can prove.
-            None if !self.peers.view().is_outdated(&hello) && !self.peers.is_handshaken(id) => {
+            None if !self.peers.view().is_too_old(&hello) && !self.peers.is_handshaken(id) => {
                 let nonce = self.peers.nonce();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
                 let local = self.peers.hello(id).process();

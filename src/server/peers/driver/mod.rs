@@ -279,7 +279,7 @@ impl PeerDriver {
             };
             Warning { kind: WarningKind::Slow, member, message }
         };
-        self.unverified_members(now).map(warning).chain(self.peers.conflicts(now)).collect()
+        self.unverified_members(now).map(warning).chain(self.peers.conflict(now)).collect()
     }
 
     /// Records that the TCP connect of `id` was accepted or refused, and returns how long that

@@ -247,7 +247,7 @@ impl ClusterView {
 
     /// Returns whether the sender of `hello` supports only cluster versions that this build has
     /// dropped.
-    pub(crate) fn is_outdated(&self, hello: &PeerHello) -> bool {
+    pub(crate) fn is_too_old(&self, hello: &PeerHello) -> bool {
         hello.versions.highest < self.identity.versions.lowest
     }
 
@@ -344,7 +344,7 @@ impl ClusterView {
                 Reject::new(RejectReason::ClusterVersion, message)
             })
         };
-        if self.is_outdated(hello) {
+        if self.is_too_old(hello) {
             let lowest = Release(self.identity.versions.lowest);
             let message = format!(
                 "node {} cannot take part: it needs kvstore {lowest} or later",

@@ -50,19 +50,19 @@ impl CloneCheck {
         *self = Self::Until(now + CLONE_CHECK_TIMEOUT);
     }
 
-    /// Returns whether this node may run on a cloned data directory. Stops the check once it has
-    /// timed out, or every address in `--peers` has responded or refused the connection.
-    pub(crate) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
-        let is_open = |dialler: &Dialler| {
+    /// Returns whether the check still runs. Stops it once it has timed out, or every
+    /// address in `--peers` has responded or refused the connection.
+    pub(crate) fn is_open(&mut self, now: Instant, book: &AddressBook) -> bool {
+        let is_pending = |dialler: &Dialler| {
             dialler.is_listed
                 && matches!(dialler.seen, ProbeResult::Unknown | ProbeResult::NoResponse)
         };
         if let Self::Until(until) = *self
-            && (until <= now || !book.iter().any(is_open))
+            && (until <= now || !book.iter().any(is_pending))
         {
             *self = Self::Clear;
         }
-        *self != Self::Clear
+        self.is_in_doubt()
     }
 
     /// Returns whether this node is still checking that its data directory is not a clone.

@@ -93,7 +93,7 @@ pub(crate) fn belongs(
     hello: &PeerHello,
 ) -> ConnectionResult {
     let cluster = view.membership.join_record.map(|record| record.cluster);
-    if hello.cluster.is_none() || (hello.cluster != cluster && view.is_outdated(hello)) {
+    if hello.cluster.is_none() || (hello.cluster != cluster && view.is_too_old(hello)) {
         // Check an outsider's version first, so that the operator is not advised to invite a node
         // that cannot take part, or to correct its peer list.
         view.check_cluster_version(hello)?;

@@ -5,7 +5,6 @@
 //! keep dialling.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::hello::PeerHello;
 
 use crate::server::peers::identity::ClusterView;
@@ -17,7 +16,7 @@ const MEMORY: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct Rivals {
     other_cluster: Option<(Instant, String)>,
-    later_members: Option<(Instant, String)>,
+    later_member: Option<(Instant, String)>,
 }
 
 impl Rivals {
@@ -29,44 +28,34 @@ impl Rivals {
         if theirs != ours.cluster {
             self.on_other_cluster(now, view, &hello.advertise);
         } else if proves_later_members(view, hello) {
-            let message = format!(
-                "node {} serves nothing, because its data directory is an old copy: node {} at {} \
-                 has a later list of members. Put the current directory back, or move this one \
-                 aside and replace the member{}",
-                view.local_label(),
-                view.label(hello.node),
-                hello.advertise,
-                view.how_to_replace(view.local_id())
-            );
-            renew(&mut self.later_members, now, message);
+            let witness = || format!("{} at {}", view.label(hello.node), hello.advertise);
+            renew(&mut self.later_member, now, witness);
         }
     }
 
     /// Notes that the node at `address` is in another cluster, although one of the two clusters
     /// expects a member at an address of the other.
     pub(crate) fn on_other_cluster(&mut self, now: Instant, view: &ClusterView, address: &str) {
-        let message = format!(
-            "conflict: node {} and the node at {address} are in different clusters, which claim the \
-             same address. See \"Conflicts\" in docs/reference/starting.md",
-            view.local_label()
-        );
-        renew(&mut self.other_cluster, now, message);
+        renew(&mut self.other_cluster, now, || {
+            let message = format!(
+                "conflict: node {} and the node at {address} are in different clusters, which claim \
+                 the same address. See \"Conflicts\" in docs/reference/starting.md",
+                view.local_label()
+            );
+            log::error!("{message}");
+            message
+        });
     }
 
-    /// Returns whether callers currently prove that this node's data directory is an old copy.
-    pub(crate) fn is_outdated(&self, now: Instant) -> bool {
-        current(&self.later_members, now).is_some()
+    /// Returns the name and the address of a caller that currently proves that this node's data
+    /// directory is an old copy.
+    pub(crate) fn later_member(&self, now: Instant) -> Option<&String> {
+        current(&self.later_member, now)
     }
 
-    /// Returns a warning for each kind of current evidence.
-    pub(crate) fn warnings(&self, now: Instant, view: &ClusterView) -> Vec<Warning> {
-        let warning = |message: &String| Warning {
-            kind: WarningKind::Conflict,
-            member: view.local_id(),
-            message: message.clone(),
-        };
-        let evidence = [&self.later_members, &self.other_cluster];
-        evidence.into_iter().filter_map(|it| current(it, now)).map(warning).collect()
+    /// Returns the description of a current conflict with another cluster.
+    pub(crate) fn other_cluster(&self, now: Instant) -> Option<&String> {
+        current(&self.other_cluster, now)
     }
 }
 
@@ -91,13 +80,14 @@ fn current(evidence: &Option<(Instant, String)>, now: Instant) -> Option<&String
     evidence.as_ref().filter(|(until, _)| now < *until).map(|(_, message)| message)
 }
 
-/// Extends `evidence`, or begins it with `message`, which is then logged.
-fn renew(evidence: &mut Option<(Instant, String)>, now: Instant, message: String) {
+/// Extends `evidence`, or begins it with the result of `describe`.
+fn renew(
+    evidence: &mut Option<(Instant, String)>,
+    now: Instant,
+    describe: impl FnOnce() -> String,
+) {
     match evidence {
         Some((until, _)) if now < *until => *until = now + MEMORY,
-        _ => {
-            log::error!("{message}");
-            *evidence = Some((now + MEMORY, message));
-        }
+        _ => *evidence = Some((now + MEMORY, describe())),
     }
 }

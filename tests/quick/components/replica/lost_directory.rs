@@ -151,7 +151,7 @@ fn nodes_outlive_failed_writes_to_deleted_directories_and_export_all_acknowledge
         world.step(30_000);
         for node in 0..count {
             let now = world.now;
-            assert_eq!(world.node(node).reports().restart_reason(now), None);
+            assert_eq!(world.node(node).verdict(now).restart_reason(), None);
             let exported = world.export_locally(node);
             assert!(exported.get(b"key3").is_some(), "node {node} of {count}");
         }

@@ -407,7 +407,7 @@ fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
         let now = world.now;
         assert!(world.node(0).raft().status().is_quarantined());
         assert_eq!(
-            world.node(0).reports().restart_reason(now).is_some(),
+            world.node(0).verdict(now).restart_reason().is_some(),
             needs_restart,
             "{running} of {count}"
         );
@@ -426,7 +426,7 @@ fn outvoted_node_asks_for_no_restart() {
     world.idle(2_000);
     let now = world.now;
     assert!(world.node(2).raft().status().is_quarantined() && world.node(2).leader().is_none());
-    assert_eq!(world.node(2).reports().restart_reason(now), None);
+    assert_eq!(world.node(2).verdict(now).restart_reason(), None);
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn deposed_leader_with_an_uncommitted_tail_rejoins() {
     world.write_at_leader(3, put(3, "key", "new"));
     world.restart(0);
     world.pass(1_500);
-    assert_eq!(world.node(0).displaced_by(), None);
+    assert_eq!(world.node(0).displaced_by(Instant::ZERO), None);
     world.ask(0, 4, get("key"));
     world.settle();
     assert_eq!(world.response(4).unwrap().1.body, ResponseBody::Value(Some("new".into())));
@@ -86,7 +86,7 @@ fn with_returning_node() -> World {
 fn snapshot_of_members_that_were_put_back_to_version_4_erases_no_committed_entry() {
     let mut world = with_returning_node();
     world.pass(1_000);
-    assert_eq!(world.node(2).displaced_by(), Some(member(1)));
+    assert_eq!(world.node(2).displaced_by(Instant::ZERO), Some(member(1)));
     world.kill(2);
     world.restart_alone(2);
     world.pass(10);
@@ -98,7 +98,7 @@ fn displaced_node_runs_on_while_its_memory_is_the_only_copy() {
     let mut world = with_returning_node();
     world.pass(1_000);
     world.hide_directory(2);
-    assert_eq!(world.node(2).displaced_by(), None);
+    assert_eq!(world.node(2).displaced_by(Instant::ZERO), None);
     world.return_directory(2);
-    assert_eq!(world.node(2).displaced_by(), Some(member(1)));
+    assert_eq!(world.node(2).displaced_by(Instant::ZERO), Some(member(1)));
 }

@@ -76,14 +76,14 @@ pub fn run(seed: u64) {
             world.start_unchecked(restarted);
         }
         let deadline = world.now + STEP * 2;
-        while world.unchecked(returning).displaced_by().is_none() {
+        while world.unchecked(returning).displaced_by(Instant::ZERO).is_none() {
             assert!(world.now < deadline, "seed {seed}: the returning node does not stop");
             assert_eq!(world.get(returning, rng.chance(500_000)), None, "seed {seed}");
         }
         machine = world.stop_unchecked(returning);
         assert_eq!(world.stored_state(&machine).get(b"key"), Some("lost".into()), "seed {seed}");
         for node in [copied, lagging] {
-            assert_eq!(world.unchecked(node).displaced_by(), None, "seed {seed}");
+            assert_eq!(world.unchecked(node).displaced_by(Instant::ZERO), None, "seed {seed}");
             assert_eq!(world.get(node, false), Some("new".into()), "seed {seed}");
         }
     }

@@ -1,0 +1,123 @@
+//! Gathers the evidence for the node's [`Verdict`], and makes Raft and the log follow it.
+
+use kvstore_core::time::Instant;
+use kvstore_protocol::client::Warning;
+use kvstore_store::StateMachine;
+
+use super::Replica;
+use crate::replica::membership::is_joining_in;
+use crate::replica::transport::Transport;
+use crate::replica::verdict::{Facts, PeerEvidence, Permission, State, Verdict};
+
+impl Replica {
+    /// Starts to check in the background that the data directory is still at its path. Call it
+    /// about once per second.
+    pub fn check_directory(&mut self) {
+        self.storage.check_directory();
+    }
+
+    /// Returns whether the data directory has been deleted, moved or replaced.
+    pub fn has_lost_directory(&self) -> bool {
+        self.storage.lost_directory().is_some()
+    }
+
+    /// Takes what the other nodes currently show about this one. Call it in each turn, before
+    /// [`Replica::tick`].
+    pub fn set_peer_evidence(&mut self, evidence: PeerEvidence) {
+        self.peer_evidence = evidence;
+    }
+
+    /// Returns the verdict on this node.
+    pub fn verdict(&self, now: Instant) -> Verdict<impl Fn(State) -> bool> {
+        Verdict(move |state| self.detects(now, state) || self.peer_evidence.states.contains(&state))
+    }
+
+    /// Returns whether one of the replica's detectors finds the node in `state`.
+    fn detects(&self, now: Instant, state: State) -> bool {
+        let status = self.raft.status();
+        match state {
+            State::DirectoryLost => self.has_lost_directory(),
+            State::Hung => status.write_latency().is_hung(now),
+            State::DamagedMemory => {
+                status.is_quarantined()
+                    && self.snapshots.verification.has_found_corruption()
+                    && self.leader().is_none_or(|it| status.quarantined().contains_key(&it))
+            }
+            State::Leaving => {
+                self.exit_at().is_some() || self.authorizer().is_root_password_futile()
+            }
+            State::Displaced => self.divergence.displaced_by().is_some(),
+            State::Conflict => self.divergence.diverged().next().is_some(),
+            State::Quarantined => status.is_quarantined(),
+            State::Disputed => self.integrity.is_disputed(),
+            State::NoCluster => self.join_record().is_none(),
+            State::NoLog => self.configuration().is_none(),
+            State::NoLeader => self.leader().is_none(),
+            State::Unchecked => self.integrity.awaits_comparison(),
+            State::CatchingUp => !self.has_caught_up() || !self.has_state(),
+            State::Joining => {
+                self.raft.log().configurations().any(|it| is_joining_in(it, self.raft.member()))
+            }
+            State::OutOfSpace => self.space.is_short(&self.raft, &self.state),
+            _ => false,
+        }
+    }
+
+    /// Returns the facts for the text of a state.
+    pub fn facts(&self) -> Facts {
+        let (local, names) = (self.raft.member(), &self.membership.members.names);
+        let mut facts = self.peer_evidence.facts.clone();
+        facts.node = names.label(local.id);
+        facts.directory = self.storage.lost_directory().unwrap_or_default();
+        if let Some(member) = self.divergence.displaced_by() {
+            facts.witness = names.label(member.id);
+        }
+        if let Some(warning) = self.divergence.warnings(local, names).next() {
+            facts.conflict = warning.message;
+        }
+        facts
+    }
+
+    /// Logs a new warning, and withdraws from Raft while the node may not vote. It then behaves as
+    /// if it were cut off from the other members.
+    pub(super) fn follow_verdict(&mut self, now: Instant, transport: &mut dyn Transport) {
+        let may_vote = self.verdict(now).may(Permission::Vote);
+        let warning = self.verdict(now).warning().map(|(state, kind)| Warning {
+            kind,
+            member: self.raft.member().id,
+            message: state.text(&self.facts()),
+        });
+        if warning != self.observations.warning {
+            warning.iter().for_each(|warning| log::error!("{}", warning.message));
+            self.observations.warning = warning;
+        }
+        match (may_vote, self.raft.status().is_withdrawn()) {
+            (false, false) => {
+                self.raft.withdraw(now);
+                self.dismiss_clients(transport);
+                self.check_leader_change(now);
+            }
+            (true, true) => {
+                log::info!("the data directory is usable, so this node serves again");
+                self.raft.rejoin(now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns a clone of the state with all remaining log entries applied, since those can include
+    /// writes that the leader has acknowledged. Returns `None` unless the data directory is lost
+    /// and all unapplied entries are in memory.
+    pub(super) fn state_without_directory(&self) -> Option<StateMachine> {
+        let (log, next) = (self.raft.log(), self.state.index().next());
+        let is_possible =
+            self.has_state() && !self.state.is_busy() && log.first_in_memory() <= next;
+        (self.has_lost_directory() && is_possible).then(|| {
+            let mut state = self.state.clone();
+            for entry in &log.entries_from(next, usize::MAX) {
+                state.replay(entry);
+            }
+            state
+        })
+    }
+}
