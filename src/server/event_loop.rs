@@ -24,6 +24,7 @@ use log::warn;
 use mio::event::Event;
 use mio::{Events, Poll, Token};
 
+use super::config::RollbackPolicy;
 use super::control::{Control, Stop};
 use super::housekeeping::Housekeeping;
 use super::metrics::Activity;
@@ -45,6 +46,7 @@ pub struct Server {
     /// The path of the data directory, for messages.
     pub(super) directory: String,
     pub(super) control: Control,
+    pub(super) rollback_policy: RollbackPolicy,
     /// Whether a graceful shutdown has begun.
     pub(super) is_leaving: bool,
     /// Still responds on the connections that arrived during the recovery.
@@ -147,9 +149,8 @@ impl Server {
         } else if self.node.replica.authorizer().is_root_password_futile() {
             return Err(RunError::AuthenticationOff);
         } else if let Some((_, error)) =
-            self.displacement(now).filter(|_| self.node.bus.handle.is_none())
+            self.displacement(now).filter(|_| self.rollback_policy == RollbackPolicy::NodeStops)
         {
-            // A program that has a handle learns of this through it, and stops the node itself.
             return Err(error);
         } else if self.is_leaving && self.node.may_exit(now) {
             Ending::Stopped

@@ -11,7 +11,7 @@ use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
 use kvstore::unstable::replica::Budget;
-use kvstore::unstable::server::config::ServerConfig;
+use kvstore::unstable::server::config::{RollbackPolicy, ServerConfig};
 use kvstore::unstable::server::conn::ListenerRole;
 use kvstore::unstable::server::{Control, NodeHandle};
 use kvstore_core::types::NodeId;
@@ -44,6 +44,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         timing: settings.timing,
         slow_call: settings.tuning.slow_call,
         users: settings.users.clone(),
+        rollback_policy: RollbackPolicy::ProgramResolves,
         // The id is not known yet, so the names of the threads omit it.
         control: Control::new(String::new()),
         max_data_bytes: settings.max_data_bytes,

@@ -13,7 +13,7 @@ use mio::{Events, Poll, Registry, Waker};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::config::{ServerConfig, Tenancy};
+use super::config::{RollbackPolicy, ServerConfig, Tenancy};
 use super::error::StartError;
 use super::listen_address::{Listeners, Ports};
 use super::loading::LoadingResponder;
@@ -86,6 +86,7 @@ impl Server {
             housekeeping,
             directory: config.data_dir.display().to_string(),
             control,
+            rollback_policy: config.rollback_policy,
             is_leaving: false,
             _responder: responder,
         })
@@ -173,9 +174,7 @@ fn create_node(
     if config.join {
         peers.forbid_bootstrap();
     }
-    // A program that has a handle, such as `kv_etcd`, detects and resolves rollbacks itself through
-    // surveys.
-    if config.handle.is_some() {
+    if config.rollback_policy == RollbackPolicy::ProgramResolves {
         peers.keep_leading_despite_rollback();
     }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);

@@ -133,6 +133,8 @@ pub struct ServerConfig {
     pub memory: MemoryLimit,
     /// Whether the process's memory and file descriptors are the node's to use.
     pub tenancy: Tenancy,
+    /// Whether the node or its program acts on a rollback.
+    pub rollback_policy: RollbackPolicy,
     /// Stops the node, and owns its background threads. After a stop, it cannot be used again.
     pub control: Control,
     /// The most live data that the node can store, in bytes.
@@ -158,6 +160,16 @@ pub struct ServerConfig {
     /// not load it. Drop this clone once the node exists, because it keeps replaced values in
     /// memory.
     pub restored_state: Option<StateMachine>,
+}
+
+/// What happens when a node finds that it, or its cluster, has lost committed entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RollbackPolicy {
+    /// The node stops with an error, and leaves the repair to the operator.
+    NodeStops,
+    /// The program surveys the members and stops the node itself, as `kv_etcd` does. Until then, a
+    /// displaced node keeps running, and a rolled-back node that is the only voter keeps leading.
+    ProgramResolves,
 }
 
 /// How a node relates to its process.
@@ -252,6 +264,7 @@ impl ServerConfig {
             max_watches: Budget::for_memory(memory_bytes).watches,
             memory: MemoryLimit::new(memory_bytes),
             tenancy: Tenancy::OwnProcess,
+            rollback_policy: RollbackPolicy::NodeStops,
             control: Control::new(format!("kv{node}-")),
             max_data_bytes: default_max_data_bytes(memory_bytes),
             tls: None,
