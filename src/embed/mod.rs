@@ -30,7 +30,7 @@ pub use self::options::NodeOptions;
 pub use self::restore::{Restore, Restored};
 pub use self::thread::NodeThread;
 use crate::server::config::{NodeTls, ServerConfig};
-use crate::server::{Ending, NodeState, Stop};
+use crate::server::{Ending, NodeContext, NodeState, Stop};
 
 /// How long a node that stops waits for its clients to revoke the leases that they have dropped.
 const REVOCATION_WAIT: Duration = Duration::from_secs(1);
@@ -123,11 +123,13 @@ impl EmbeddedNode {
         let (id, tls) = (config.node, config.tls.clone());
         let peers = Vec::from_iter(config.peers.iter().map(|peer| peer.address.clone()));
         let (sender, addresses) = mpsc::channel();
-        let thread = NodeThread::spawn(config, shutdown_timeout, move |config, directory_lock| {
-            let (server, advertised, listener) = open::open(config, directory_lock)?;
-            _ = sender.send((advertised, listener));
-            Ok(server)
-        })?;
+        let context = NodeContext::new(format!("kv{id}-"));
+        let thread =
+            NodeThread::spawn(config, context, shutdown_timeout, move |config, context, lock| {
+                let (server, advertised, listener) = open::open(config, context, lock)?;
+                _ = sender.send((advertised, listener));
+                Ok(server)
+            })?;
         thread.progress.wait_until_started()?;
         let (advertised, listener) =
             addresses.recv().expect("a node that has started has sent them");

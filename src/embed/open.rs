@@ -8,7 +8,7 @@ use kvstore_storage::{FileDisk, Storage};
 use super::error::{NodeError, NodeErrorKind};
 use crate::etcd_layout;
 use crate::server::config::ServerConfig;
-use crate::server::{Server, StartError, take_ports};
+use crate::server::{NodeContext, Server, StartError, take_ports};
 
 /// Takes the ports, and loads the data directory. Returns the node, the address that it advertises,
 /// and one at which this machine reaches its listener. Stores a handle in `directory_lock` that keeps
@@ -16,6 +16,7 @@ use crate::server::{Server, StartError, take_ports};
 #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic node")]
 pub(super) fn open(
     mut config: ServerConfig,
+    context: NodeContext,
     directory_lock: &mut Option<FileDisk>,
 ) -> Result<(Server, String, SocketAddr), NodeError> {
     if etcd_layout::is_data_dir(&config.data_dir) {
@@ -26,7 +27,7 @@ pub(super) fn open(
         );
         return Err(NodeError::new(NodeErrorKind::InvalidOptions, message));
     }
-    let ports = take_ports(&config)?;
+    let ports = take_ports(&config, &context)?;
     let listener = ports.address().map_err(StartError::from)?;
     if config.takes_free_port {
         config.advertise = listener.to_string();
@@ -35,6 +36,6 @@ pub(super) fn open(
     *directory_lock = Some(disk.share());
     let (storage, recovered) =
         Storage::open(disk, config.node, config.storage_options(), Incarnation(rand::random()))?;
-    let server = Server::open(&config, ports, storage, recovered, rand::random())?;
+    let server = Server::open(&config, context, ports, storage, recovered, rand::random())?;
     Ok((server, config.advertise, listener))
 }

@@ -232,7 +232,7 @@ impl NodeOptions {
             ..ServerConfig::new(NodeId(id), listen, directory, memory_bytes)
         };
         let checked = config.check().and_then(|()| config.set_peers(peers));
-        match checked.err().or(config.outdated.take()) {
+        match checked.err().or_else(|| config.peer_conflict()) {
             Some(error) => Err(invalid(describe_config(&error))),
             None => Ok(config),
         }

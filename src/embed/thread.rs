@@ -11,7 +11,7 @@ use kvstore_storage::FileDisk;
 use super::error::NodeError;
 use super::progress::Progress;
 use crate::server::config::{ServerConfig, Tenancy};
-use crate::server::{Control, Ending, RunError, Server, StartError, Stop};
+use crate::server::{Control, Ending, NodeContext, RunError, Server, StartError, Stop};
 
 /// The stack of a thread that runs a node, in bytes. It equals that of a main thread on Linux.
 const STACK_BYTES: usize = 8 << 20;
@@ -31,7 +31,7 @@ pub struct NodeThread {
 }
 
 impl NodeThread {
-    /// Starts a thread that runs the node which `open` creates from `config`.
+    /// Starts a thread that runs the node which `open` creates from `config` and `context`.
     ///
     /// `open` may store a handle that keeps the data directory locked until all of the node's threads
     /// have ended. The thread waits up to `shutdown_timeout` for those before it reports its result.
@@ -39,21 +39,23 @@ impl NodeThread {
     /// # Errors
     /// Fails if the operating system cannot create the thread.
     pub fn spawn(
-        mut config: ServerConfig,
+        config: ServerConfig,
+        mut context: NodeContext,
         shutdown_timeout: Option<Duration>,
-        open: impl FnOnce(ServerConfig, &mut Option<FileDisk>) -> Result<Server, NodeError>
+        open: impl FnOnce(ServerConfig, NodeContext, &mut Option<FileDisk>) -> Result<Server, NodeError>
         + Send
         + 'static,
     ) -> Result<Self, NodeError> {
-        let (id, control) = (config.node, config.control.clone());
+        let (id, control) = (config.node, context.control.clone());
         let progress = Arc::<Progress>::default();
         if config.tenancy != Tenancy::OwnProcess {
-            config.monitor = Some(progress.clone());
+            context.monitor = Some(progress.clone());
         }
         let reports = Arc::clone(&progress);
         let name = format!("{}loop", control.threads().prefix());
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        let handle = builder.spawn(move || supervise(config, open, &reports, shutdown_timeout));
+        let handle =
+            builder.spawn(move || supervise(config, context, open, &reports, shutdown_timeout));
         let handle = Some(handle.map_err(StartError::from)?);
         Ok(Self { id, control, progress, handle, stopper: OnceLock::new(), shutdown_timeout })
     }
@@ -126,14 +128,15 @@ impl Drop for NodeThread {
 /// Runs the node, and releases what it has used, however it ends.
 fn supervise(
     config: ServerConfig,
-    open: impl FnOnce(ServerConfig, &mut Option<FileDisk>) -> Result<Server, NodeError>,
+    context: NodeContext,
+    open: impl FnOnce(ServerConfig, NodeContext, &mut Option<FileDisk>) -> Result<Server, NodeError>,
     progress: &Progress,
     shutdown_timeout: Option<Duration>,
 ) {
-    let (id, control) = (config.node, config.control.clone());
+    let (id, control) = (config.node, context.control.clone());
     let mut directory_lock = None;
     let ran = ThreadGroup::catch_panic(|| {
-        let server = open(config, &mut directory_lock)?;
+        let server = open(config, context, &mut directory_lock)?;
         progress.start();
         match server.run() {
             Err(RunError::Aborted) => Ok(Ending::Stopped),

@@ -44,6 +44,8 @@ pub use self::housekeeping::revision_at;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 #[cfg(feature = "programs")]
 pub use self::startup::prepare_process;
+pub use self::startup::{
+    NodeContext, Ports, RunError, StartError, config, take_ports, write_restored,
+};
 pub(crate) use self::startup::{PasswordError, read_root_hash};
-pub use self::startup::{Ports, RunError, StartError, config, take_ports, write_restored};
 pub use self::state::{Monitor, NodeState};

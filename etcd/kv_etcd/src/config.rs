@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use kv_gateway::config::resolve;
 use kv_gateway::server::{Config, Endpoint, ListenAddress, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
@@ -13,7 +13,6 @@ use kv_gateway::url::Url;
 use kvstore::unstable::replica::Budget;
 use kvstore::unstable::server::config::{RollbackPolicy, ServerConfig};
 use kvstore::unstable::server::conn::ListenerRole;
-use kvstore::unstable::server::{Control, NodeHandle};
 use kvstore_core::types::NodeId;
 use kvstore_net::{ListenerKind, PortOptions};
 use kvstore_tls::{Credential, Policy, Role};
@@ -26,7 +25,7 @@ use super::{contact, local_node, peer_tls};
 /// Reads the peer certificates, and returns the node's configuration.
 /// [`start::open`](super::start::open) completes it with what depends on the data directory: the
 /// id, the advertised address and the peers.
-pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
+pub(super) fn node(settings: &Settings) -> Result<ServerConfig> {
     let mut addresses = Vec::new();
     for address in settings.listen_peer_urls.iter().map(listen_address) {
         if !addresses.contains(&address) {
@@ -34,7 +33,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         }
     }
     let (listen, data_dir) = (addresses.remove(0), settings.data_dir.clone());
-    Ok(ServerConfig {
+    let config = ServerConfig {
         also_listen: addresses,
         port_options: port_options(settings),
         role: ListenerRole::Peers,
@@ -45,15 +44,15 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         slow_call: settings.tuning.slow_call,
         users: settings.users.clone(),
         rollback_policy: RollbackPolicy::ProgramResolves,
-        // The id is not known yet, so the names of the threads omit it.
-        control: Control::new(String::new()),
         max_data_bytes: settings.max_data_bytes,
         insecure: settings.insecure,
         fsync: settings.fsync,
         peer_tls: peer_tls::open(settings)?,
-        handle: Some(handle),
         ..ServerConfig::new(NodeId::MIN, listen, data_dir, settings.memory_bytes)
-    })
+    };
+    // The flags have stricter rules, with messages that name them.
+    config.check().map_err(|error| anyhow!("invalid configuration of the node: {error:?}"))?;
+    Ok(config)
 }
 
 /// Returns the commands that replace the member `id`. They name no endpoint, because etcdctl cannot

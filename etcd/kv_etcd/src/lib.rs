@@ -49,7 +49,7 @@ use std::task::{self, Poll, Waker};
 use anyhow::{Context, Error, Result, anyhow};
 use kvstore::unstable::NodeThread;
 use kvstore::unstable::server::config::ServerConfig;
-use kvstore::unstable::server::{NodeHandle, prepare_process};
+use kvstore::unstable::server::{NodeContext, NodeHandle, prepare_process};
 use kvstore::{NodeError, NodeErrorKind};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
@@ -131,10 +131,10 @@ fn serve(settings: Settings) -> Result<()> {
     provider.install_default().expect("nothing has used TLS yet");
 
     let node = NodeHandle::default();
-    let node_config = config::node(&settings, node.clone())?;
+    let node_config = config::node(&settings)?;
     node_config.memory.follow_system().context("cannot start a thread")?;
     allocator::start_purging(Some(node_config.memory.clone())).context("cannot start a thread")?;
-    let relay = Relay::new(node, node_config.peer_tls.clone());
+    let relay = Relay::new(node.clone(), node_config.peer_tls.clone());
     let gateway = Server::start(config::gateway(&settings, relay.clone())?)?;
     kvstore_process::exit_on_second_signal().context("cannot handle signals")?;
     pid_one::stop_exiting_on_signal();
@@ -144,7 +144,7 @@ fn serve(settings: Settings) -> Result<()> {
     log::info!("serving etcd's API with --gateway-loops={}", settings.gateway_loops);
     let (sender, errors) = mpsc::channel();
     let node =
-        spawn_node(settings, node_config, relay, Failures { sender, wake: gateway.waker() })?;
+        spawn_node(settings, node_config, node, relay, Failures { sender, wake: gateway.waker() })?;
     supervise(gateway, &node, &errors)
 }
 
@@ -177,12 +177,13 @@ impl task::Wake for WakeGateway {
 fn spawn_node(
     settings: Settings,
     config: ServerConfig,
+    handle: NodeHandle,
     relay: Relay,
     failures: Failures,
 ) -> Result<NodeThread> {
-    let open = move |config: ServerConfig| -> Result<_> {
-        let (threads, for_relay) = (config.control.threads().clone(), failures.clone());
-        let (server, watchdog) = start::open(&settings, config)?;
+    let open = move |config: ServerConfig, context: NodeContext| -> Result<_> {
+        let (threads, for_relay) = (context.control.threads().clone(), failures.clone());
+        let (server, watchdog) = start::open(&settings, config, context)?;
         threads
             .spawn("relay", move || for_relay.report(relay.run()))
             .and_then(|()| threads.spawn("watchdog", move || failures.report(watchdog.run())))
@@ -190,7 +191,11 @@ fn spawn_node(
         Ok(server)
     };
     let failed = |error: Error| NodeError::new(NodeErrorKind::Unfit, format!("{error:#}"));
-    Ok(NodeThread::spawn(config, None, move |config, _| open(config).map_err(failed))?)
+    // The id is not known yet, so the names of the threads omit it.
+    let context = NodeContext { handle: Some(handle), ..NodeContext::new(String::new()) };
+    Ok(NodeThread::spawn(config, context, None, move |config, context, _| {
+        open(config, context).map_err(failed)
+    })?)
 }
 
 /// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.

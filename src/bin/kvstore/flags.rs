@@ -457,7 +457,7 @@ mod tests {
             let config =
                 checked(Flags { peers: listing(&format!("9002,{wrong}")), ..flags() }).unwrap();
             assert_eq!(config.peers, [entry(None, "127.0.0.1:9002")]);
-            assert!(describe(&config.outdated.unwrap()).contains(error));
+            assert!(describe(&config.peer_conflict().unwrap()).contains(error));
         }
     }
 

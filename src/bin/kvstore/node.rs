@@ -41,7 +41,7 @@ pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation)
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
-    if let Some(error) = &config.outdated
+    if let Some(error) = &config.peer_conflict()
         && !has_cluster(&config.data_dir)
     {
         return wrong_usage(&invocation.explain(&describe(error)));
@@ -97,7 +97,7 @@ fn log_warnings(config: &ServerConfig) {
             config.listen
         );
     }
-    if let Some(error) = &config.outdated {
+    if let Some(error) = &config.peer_conflict() {
         log::warn!(
             "{}; ignoring that entry, because the node's log already records the members",
             describe(error)

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::replica::Transport;
 use crate::server::config::{ServerConfig, Timing};
-use crate::server::take_ports;
+use crate::server::{NodeContext, take_ports};
 
 /// More clients than 1,024, a common limit on the number of events per poll.
 const CLIENTS: usize = 1_100;
@@ -29,12 +29,13 @@ fn open() -> (Server, String, TempDir) {
             fsync: false,
             ..ServerConfig::new(NodeId(1), format!("127.0.0.1:{port}"), "unused".into(), 8 << 30)
         };
-        let ports = take_ports(&config).ok()?;
+        let context = NodeContext::new("kv1-".to_owned());
+        let ports = take_ports(&config, &context).ok()?;
         let directory = TempDir::new().unwrap();
         let disk = FileDisk::open(directory.path()).unwrap();
         let options = StorageOptions { sync: false, ..StorageOptions::default() };
         let (storage, recovered) = Storage::open(disk, NodeId(1), options, Incarnation(1)).unwrap();
-        let server = Server::open(&config, ports, storage, recovered, [7; 32]).ok()?;
+        let server = Server::open(&config, context, ports, storage, recovered, [7; 32]).ok()?;
         Some((server, config.listen, directory))
     };
     (first..30_000).find_map(start).expect("no free port was found")

@@ -7,6 +7,7 @@ use kvstore_core::worker::Wake;
 use kvstore_net::{Resolver, TcpDriver};
 use kvstore_raft as raft;
 use kvstore_storage::{Recovered, Storage};
+use kvstore_store::StateMachine;
 use kvstore_wire::cluster_version::VersionRange;
 use log::{info, warn};
 use mio::{Events, Poll, Registry, Waker};
@@ -14,6 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::config::{RollbackPolicy, ServerConfig, Tenancy};
+use super::context::NodeContext;
 use super::error::StartError;
 use super::listen_address::{Listeners, Ports};
 use super::loading::LoadingResponder;
@@ -33,6 +35,7 @@ impl Server {
     /// See [`StartError`].
     pub fn open(
         config: &ServerConfig,
+        context: NodeContext,
         ports: Ports,
         mut storage: Storage,
         recovered: Recovered,
@@ -45,9 +48,9 @@ impl Server {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
-        let control = config.control.clone();
+        let NodeContext { control, handle, monitor, restored_state } = context;
         storage.start_workers(control.threads(), &wake)?;
-        if let Some(handle) = &config.handle {
+        if let Some(handle) = &handle {
             handle.set_wake(Arc::clone(&wake));
         }
         let mut housekeeping = Housekeeping {
@@ -57,13 +60,15 @@ impl Server {
             check_directory_at: Instant::ZERO,
             rejected_writes: 0,
             has_warned_of_clock: false,
-            report_at: config.handle.is_some().then_some(Instant::ZERO),
+            report_at: handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
-            monitoring: config.monitor.clone().map(Monitoring::new),
+            monitoring: monitor.map(Monitoring::new),
         };
         let Ports { listeners, mut responder } = ports;
         let sockets = (listeners, &mut responder, poll.registry());
-        let mut node = create_node(config, sockets, storage, recovered, seed, &clock)?;
+        let mut node =
+            create_node(config, sockets, storage, recovered, restored_state, seed, &clock)?;
+        node.bus.handle = handle;
         // This schedules a save of the journal, which has just recorded the start.
         housekeeping.journal.step(clock.now(), &mut node.replica);
         let reactor = Reactor {
@@ -100,6 +105,7 @@ fn create_node(
     (ports, responder, registry): (Listeners, &mut LoadingResponder, &Registry),
     mut storage: Storage,
     recovered: Recovered,
+    restored_state: Option<StateMachine>,
     seed: [u8; 32],
     clock: &Clock,
 ) -> Result<Node, StartError> {
@@ -107,12 +113,11 @@ fn create_node(
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
     let Recovered { node, incarnation, boot, .. } = recovered;
-    let state = config.restored_state.clone();
     let mut replica = Replica::new(
         replica_options(config, random.random()),
         storage,
         recovered,
-        state,
+        restored_state,
         &mut || clock.now(),
     )?;
     if ports.encryption.credential().is_some() {
@@ -179,7 +184,6 @@ fn create_node(
     }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;
-    bus.handle = config.handle.clone();
     bus.steps = ElectionSteps::new(boot, clock.unix_origin());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }

@@ -4,7 +4,6 @@
 //! with plain values. Each program words a [`ConfigError`] for its own user.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use kvstore_core::time::{Duration, millis};
 use kvstore_core::types::{ClusterId, NodeId};
@@ -14,7 +13,6 @@ use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_protocol::hello::MAX_ELECTION_MS;
 use kvstore_storage::StorageOptions;
-use kvstore_store::StateMachine;
 use kvstore_tls::Credential;
 use kvstore_wire::MAX_MEMBERS;
 
@@ -23,10 +21,7 @@ pub use super::tls_files::NodeTls;
 pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
 use crate::server::conn::{Limits, ListenerRole};
-use crate::server::control::Control;
-use crate::server::handle::NodeHandle;
 use crate::server::peers::{PeerEntry, ReplacementAdvice};
-use crate::server::state::Monitor;
 
 /// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";
@@ -108,10 +103,9 @@ pub struct ServerConfig {
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
     pub join: bool,
-    /// The error for a peer that has this node's id with another address, or its
-    /// address with another id. An existing member ignores the peer as outdated. A new node reports
-    /// the error, because it could otherwise bootstrap or join under the wrong identity.
-    pub outdated: Option<ConfigError>,
+    /// The first listed peer that contradicts this node, and so is not in `peers`. See
+    /// [`Self::peer_conflict`].
+    pub conflicting_peer: Option<PeerEntry>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
     /// The heartbeat interval and election timeouts.
@@ -135,8 +129,6 @@ pub struct ServerConfig {
     pub tenancy: Tenancy,
     /// Whether the node or its program acts on a rollback.
     pub rollback_policy: RollbackPolicy,
-    /// Stops the node, and owns its background threads. After a stop, it cannot be used again.
-    pub control: Control,
     /// The most live data that the node can store, in bytes.
     pub max_data_bytes: u64,
     /// The files for TLS, or `None` for plain text.
@@ -149,17 +141,9 @@ pub struct ServerConfig {
     pub fsync: bool,
     /// The TLS of a listener that serves only peers, in place of `tls`.
     pub peer_tls: Option<Credential>,
-    /// The handle through which other threads use the node, if there are any.
-    pub handle: Option<NodeHandle>,
-    /// Receives the node's state and its metrics, if another thread wants them.
-    pub monitor: Option<Arc<dyn Monitor>>,
     /// A unique id for the cluster, if the caller has ruled out that one exists already. A node
     /// with an empty log then bootstraps as soon as its peers agree.
     pub new_cluster: Option<ClusterId>,
-    /// The state in the node's snapshot, if the caller has just written that. The node then need
-    /// not load it. Drop this clone once the node exists, because it keeps replaced values in
-    /// memory.
-    pub restored_state: Option<StateMachine>,
 }
 
 /// What happens when a node finds that it, or its cluster, has lost committed entries.
@@ -215,11 +199,11 @@ impl Timing {
     /// or late heartbeat does not start an election.
     pub const HEARTBEATS_PER_ELECTION: u64 = 3;
 
-    fn check(self) -> Result<(), ConfigError> {
+    fn check(self, limit_ms: u64) -> Result<(), ConfigError> {
         let [heartbeat_ms, min_ms, max_ms] =
             [self.heartbeat, self.election_min, self.election_max].map(millis);
         // Without a spread, all nodes would start their elections at the same time.
-        if min_ms >= max_ms || max_ms > MAX_ELECTION_MS {
+        if min_ms >= max_ms || max_ms > limit_ms {
             Err(ConfigError::ElectionRange { min_ms, max_ms })
         } else if !(1..=min_ms / Self::HEARTBEATS_PER_ELECTION).contains(&heartbeat_ms) {
             Err(ConfigError::Heartbeat { heartbeat_ms, election_min_ms: min_ms })
@@ -253,7 +237,7 @@ impl ServerConfig {
             replacement_advice,
             peers: Vec::new(),
             join: false,
-            outdated: None,
+            conflicting_peer: None,
             data_dir,
             timing: Timing::default(),
             snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,
@@ -265,20 +249,17 @@ impl ServerConfig {
             memory: MemoryLimit::new(memory_bytes),
             tenancy: Tenancy::OwnProcess,
             rollback_policy: RollbackPolicy::NodeStops,
-            control: Control::new(format!("kv{node}-")),
             max_data_bytes: default_max_data_bytes(memory_bytes),
             tls: None,
             insecure: false,
             fsync: true,
             peer_tls: None,
-            handle: None,
-            monitor: None,
             new_cluster: None,
-            restored_state: None,
         }
     }
 
-    /// Checks the id, the addresses, the security and the timing of a node whose port serves clients.
+    /// Checks the id and the timing. If the node's port serves clients, also checks its addresses and
+    /// its security.
     ///
     /// # Errors
     /// Returns the first rule that is broken.
@@ -287,6 +268,9 @@ impl ServerConfig {
         let is_wildcard = address::is_wildcard(host_of(&self.advertise));
         if self.node < NodeId::MIN {
             Err(ConfigError::ZeroId)
+        } else if self.role == ListenerRole::Peers {
+            // `kv_etcd` follows etcd's rules for its URLs, and allows etcd's longer timeouts.
+            self.timing.check(u64::MAX)
         } else if is_wildcard && self.advertise == self.listen {
             Err(ConfigError::ListensOnWildcard { host: host.to_owned() })
         } else if is_wildcard {
@@ -296,12 +280,12 @@ impl ServerConfig {
         } else if !address::is_loopback(host) && self.tls.is_none() && !self.insecure {
             Err(ConfigError::Exposed { host: host.to_owned() })
         } else {
-            self.timing.check()
+            self.timing.check(MAX_ELECTION_MS)
         }
     }
 
     /// Sets the peers to `entries`, without duplicates and without this node, so that all nodes can
-    /// get the same list. The first entry that contradicts this node becomes [`Self::outdated`].
+    /// get the same list. An entry that contradicts this node causes a [`Self::peer_conflict`].
     ///
     /// # Errors
     /// Fails if the entries contradict each other, or are too many.
@@ -315,10 +299,10 @@ impl ServerConfig {
             };
             if [&self.listen, &self.advertise].contains(&&entry.address) {
                 if entry.node.is_some_and(|node| node != self.node) {
-                    self.outdated.get_or_insert(ConfigError::PeerHasLocalAddress(entry));
+                    self.conflicting_peer.get_or_insert(entry);
                 }
             } else if entry.node == Some(self.node) {
-                self.outdated.get_or_insert(ConfigError::PeerHasLocalId(entry));
+                self.conflicting_peer.get_or_insert(entry);
             } else if peers.iter().any(contradicts) {
                 return Err(ConfigError::ContradictoryPeer(entry));
             } else if let Some(same) = peers.iter_mut().find(|it| it.address == entry.address) {
@@ -332,6 +316,18 @@ impl ServerConfig {
         }
         self.peers = peers;
         Ok(())
+    }
+
+    /// Returns the error for a listed peer that has this node's id with another address, or its
+    /// address with another id. An existing member may ignore the peer as outdated. A new node must
+    /// fail, because it could otherwise bootstrap or join under the wrong identity.
+    pub fn peer_conflict(&self) -> Option<ConfigError> {
+        let entry = self.conflicting_peer.clone()?;
+        Some(if entry.node == Some(self.node) {
+            ConfigError::PeerHasLocalId(entry)
+        } else {
+            ConfigError::PeerHasLocalAddress(entry)
+        })
     }
 
     /// Returns the options with which to open the data directory.

@@ -8,6 +8,7 @@ use kvstore_protocol::address;
 use kvstore_tls::{Credential, Policy, Role};
 
 use super::config::{NodeTls, ServerConfig};
+use super::context::NodeContext;
 use super::error::StartError;
 use super::loading::LoadingResponder;
 use crate::server::conn::Encryption;
@@ -50,8 +51,8 @@ impl Ports {
 /// # Errors
 /// Fails if the credential is unusable, a port is in use, or an address cannot be bound.
 /// [`StartError::may_pass`] returns whether a retry may succeed.
-pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
-    let encryption = encryption(config)?.with_exposure(config.is_exposed());
+pub fn take_ports(config: &ServerConfig, context: &NodeContext) -> Result<Ports, StartError> {
+    let encryption = encryption(config, context)?.with_exposure(config.is_exposed());
     let take = |address: &str| take(address, config.port_options);
     let take_main = |address: &str| -> Result<Port, StartError> {
         let mut port = take(address)?;
@@ -85,7 +86,13 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = config.tenancy.limits(config.peers.len());
-    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown, config)?;
+    let responder = LoadingResponder::start(
+        listeners,
+        encryption.clone(),
+        limits.unknown,
+        config.role,
+        context,
+    )?;
     Ok(Ports { listeners: Listeners { main, further, side, encryption }, responder })
 }
 
@@ -109,11 +116,11 @@ fn warn_of_loopback_name(config: &ServerConfig, bound: SocketAddr) {
 }
 
 /// Loads this node's credential, if it uses TLS.
-fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
+fn encryption(config: &ServerConfig, context: &NodeContext) -> Result<Encryption, StartError> {
     let credential = match (&config.peer_tls, &config.tls) {
         (Some(credential), _) => credential.clone(),
         (None, Some(NodeTls { files, names_users })) => {
-            let (threads, names_users) = (config.control.threads().clone(), *names_users);
+            let (threads, names_users) = (context.control.threads().clone(), *names_users);
             Credential::open(
                 files,
                 Policy { role: Role::Node, threads, names_users, ..Policy::default() },

@@ -24,7 +24,7 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::config::ServerConfig;
+use super::context::NodeContext;
 use crate::server::conn::Encryption;
 use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole, PEER_REMEDY, reject_owner};
 use crate::server::handle::NodeHandle;
@@ -41,8 +41,8 @@ pub(crate) struct LoadingResponder {
 
 impl LoadingResponder {
     /// Starts serving `listeners`, with at most `max_connections` open at a time. The main
-    /// listeners have the role in `config`, and respond to surveys with the response that is stored
-    /// in `config.handle`.
+    /// listeners have `role`, and respond to surveys with the response that is stored in
+    /// `context.handle`.
     ///
     /// # Errors
     /// Fails if the process cannot open another file or start another thread.
@@ -50,10 +50,11 @@ impl LoadingResponder {
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
-        config: &ServerConfig,
+        role: ListenerRole,
+        context: &NodeContext,
     ) -> io::Result<Self> {
         let (control, other_end) = UnixStream::pair()?;
-        let service = Service { encryption, role: config.role, handle: config.handle.clone() };
+        let service = Service { encryption, role, handle: context.handle.clone() };
         let responder = ResponderThread {
             listeners,
             control: other_end,
@@ -62,7 +63,7 @@ impl LoadingResponder {
             service,
             log: RateLimitedLog::default(),
         };
-        config.control.threads().spawn("loading", || {
+        context.control.threads().spawn("loading", || {
             if let Err(error) = responder.run() {
                 warn!("cannot respond to probes until the data directory is loaded: {error}");
             }

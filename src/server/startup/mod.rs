@@ -1,12 +1,13 @@
 //! Everything that happens before the event loop starts.
 //!
-//! [`config`] has the node's settings, and `process` sets up signals and the limit on open
-//! files. `listen_address` binds the ports before anything is written to disk, and `loading` serves
-//! them while the data directory is loaded. `assembly` then creates the node. `restored` writes a
-//! data directory from existing data.
+//! [`config`] has the node's settings, and `context` its connections to the program. `process` sets
+//! up signals and the limit on open files. `listen_address` binds the ports before anything is
+//! written to disk, and `loading` serves them while the data directory is loaded. `assembly` then
+//! creates the node. `restored` writes a data directory from existing data.
 
 mod assembly;
 pub mod config;
+mod context;
 mod error;
 mod listen_address;
 mod loading;
@@ -18,6 +19,7 @@ mod tls_files;
 #[cfg(feature = "programs")]
 mod user_flags;
 
+pub use self::context::NodeContext;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
 pub(super) use self::loading::LoadingResponder;

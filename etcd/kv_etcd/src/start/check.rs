@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::unstable::server::NodeHandle;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, write_table};
 use kvstore_core::types::mebibytes;
 use kvstore_process::stdout;
@@ -79,7 +78,7 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
 
 /// Checks that the member could load its certificates and keys.
 fn check_files(settings: &Settings) -> Result<String> {
-    config::node(settings, NodeHandle::default())?;
+    config::node(settings)?;
     config::gateway(settings, Relay::default())?;
     Ok("the flags, and the files that they name, are valid".to_owned())
 }

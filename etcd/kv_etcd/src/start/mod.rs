@@ -40,7 +40,7 @@ use std::{mem, thread};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::unstable::server::config::ServerConfig;
 use kvstore::unstable::server::peers::{NodeKey, PeerEntry};
-use kvstore::unstable::server::{Server, take_ports};
+use kvstore::unstable::server::{NodeContext, Server, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_wire::entry::MemberRecord;
 
@@ -92,10 +92,14 @@ struct Start<'a> {
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second
 /// cluster.
-pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
-    let ports = take_ports(&config).context("--listen-peer-urls")?;
+pub(super) fn open(
+    settings: &Settings,
+    config: ServerConfig,
+    context: NodeContext,
+) -> Result<(Server, Watchdog)> {
+    let ports = take_ports(&config, &context).context("--listen-peer-urls")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
-    let surveyor = Surveyor::new(&config);
+    let surveyor = Surveyor::new(&config, &context);
     let mut start = Start { settings, directory, store: None, may_force: false, surveyor, config };
     let local = start.read_directory()?;
     let local = start.prepare(local)?;
@@ -106,10 +110,10 @@ pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server,
         node: recovered.node,
         advertise: local.report.address.clone(),
         data_dir: directory.store_path(),
-        restored_state,
         ..config
     };
-    let server = Server::open(&config, ports, storage, recovered, rand::random())?;
+    let context = NodeContext { restored_state, ..context };
+    let server = Server::open(&config, context, ports, storage, recovered, rand::random())?;
     Ok((server, Watchdog { directory, surveyor, local }))
 }
 

@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, anyhow};
-use kvstore::unstable::server::NodeHandle;
 use kvstore::unstable::server::config::ServerConfig;
 use kvstore::unstable::server::peers::{NodeKey, SurveySigner};
+use kvstore::unstable::server::{NodeContext, NodeHandle};
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
 use kvstore_tls::Credential;
 use kvstore_wire::MAX_MEMBERS;
@@ -77,8 +77,8 @@ pub(super) struct Surveyor {
 }
 
 impl Surveyor {
-    pub(super) fn new(config: &ServerConfig) -> Self {
-        let node = config.handle.clone().expect("the gateway has a handle of the node");
+    pub(super) fn new(config: &ServerConfig, context: &NodeContext) -> Self {
+        let node = context.handle.clone().expect("the gateway has a handle of the node");
         let (process, private_key) = rand::random();
         Self { node, process, private_key, tls: config.peer_tls.clone() }
     }
