@@ -1,17 +1,27 @@
-//! Samples the bus's sockets and timers for the live view.
+//! Samples the bus's links, sockets and timers for the metrics and the live view.
 
+use kvstore_core::types::NodeId;
 use kvstore_net::ConnectionId;
+use kvstore_wire::entry::Member;
 
 use super::MessageBus;
 use crate::server::conn::{ConnectionKind, ConnectionTimer};
 use crate::server::metrics::{
-    LoopState, PendingTimer, SAMPLED_SOCKETS, SAMPLED_TIMERS, SocketState,
+    LoopState, NetworkMetrics, PendingTimer, SAMPLED_SOCKETS, SAMPLED_TIMERS, SocketState,
 };
 
-impl MessageBus {
+impl NetworkMetrics for MessageBus {
+    fn hears(&self, member: Member) -> bool {
+        self.links.hears(&self.connections, member)
+    }
+
+    fn unreachable_members(&self) -> Vec<(NodeId, &str)> {
+        self.links.unreachable_members(self.connections.now()).collect()
+    }
+
     /// Returns some of the earliest timers, and some sockets: first the connections to other nodes,
     /// then the clients with the most unsent output, and then those in the first slots.
-    pub(super) fn sample(&self) -> LoopState {
+    fn loop_state(&self) -> LoopState {
         let candidates = (self.links.peers.connections().take(SAMPLED_SOCKETS / 2))
             .chain(self.clients.by_output().take(SAMPLED_SOCKETS / 2))
             .chain(self.connections.in_first_slots(SAMPLED_SOCKETS));
@@ -32,7 +42,9 @@ impl MessageBus {
             timers: timers.collect(),
         }
     }
+}
 
+impl MessageBus {
     fn socket_state(&self, id: ConnectionId) -> Option<SocketState> {
         let connection = self.connections.get(id)?;
         let stream = &connection.stream;

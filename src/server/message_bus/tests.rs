@@ -5,21 +5,28 @@ use bytes::{Bytes, BytesMut};
 use kvstore_core::time::Duration;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Revision, Term};
 use kvstore_net::Socket;
-use kvstore_protocol::client::{Outcome, Request, RequestBody, RequestError, ResponseBody};
-use kvstore_protocol::hello::{ClientHello, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::client::{
+    Outcome, Request, RequestBody, RequestError, Response, ResponseBody,
+};
+use kvstore_protocol::hello::{
+    ClientHello, DialNumber, PeerHello, Reject, RejectReason, ServerHello,
+};
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_raft::{Heartbeat, Message, TimeoutNow};
 use kvstore_testkit::memory_network::{Host, MemorySocket, Network};
 use kvstore_testkit::test_ca::TestCa;
 use kvstore_tls::Credential;
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{Configuration, Member};
-use kvstore_wire::frame::Frame;
+use kvstore_wire::frame::{self, Frame, FrameKind};
 use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::reading::UNAUTHENTICATED_BYTES;
 use super::*;
-use crate::replica::Budget;
+use crate::replica::{Budget, Transport};
+use crate::server::metrics::NetworkMetrics;
 use crate::server::peers::tests::{configuration_of, key_of, member, membership_of, voter};
 use crate::server::peers::{LocalIdentity, PeerEntry};
 
