@@ -1,11 +1,11 @@
 //! Errors from opening a data directory and from writing to it.
 
-use std::io::{self, ErrorKind};
+use std::io;
 
 use kvstore_core::types::NodeId;
+use kvstore_files::{io_error_hint, is_out_of_descriptors};
 use kvstore_wire::DecodeError;
 use kvstore_wire::cluster_version::ClusterVersionError;
-use rustix::io::Errno;
 use thiserror::Error;
 
 /// A failed write or sync. It is never retried: the process must exit, and be restarted after the
@@ -184,30 +184,6 @@ impl OpenError {
             cause => Self::NotUnderstood { path, offset, cause },
         }
     }
-}
-
-/// Returns a suggested fix for an I/O error, if there is an obvious one.
-pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
-    match cause.kind() {
-        ErrorKind::PermissionDenied => Some(
-            "run as the user who owns it, or change the owner with chown -R (in Kubernetes, set \
-             fsGroup)",
-        ),
-        ErrorKind::NotFound => Some("correct the path"),
-        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
-            Some("move the file that is in the way")
-        }
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Some("free some space"),
-        ErrorKind::ReadOnlyFilesystem => Some("mount it for writing"),
-        ErrorKind::FileTooLarge => Some("raise the limit on the size of files with `ulimit -f`"),
-        _ if is_out_of_descriptors(cause) => Some("raise the limit on open files with `ulimit -n`"),
-        _ => None,
-    }
-}
-
-/// Returns whether `cause` says that the process or the system has no free file descriptor.
-pub(super) fn is_out_of_descriptors(cause: &io::Error) -> bool {
-    matches!(Errno::from_io_error(cause), Some(Errno::MFILE | Errno::NFILE))
 }
 
 fn process(pid: Option<u32>) -> String {

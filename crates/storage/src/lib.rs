@@ -41,7 +41,6 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod backup;
 mod disk;
 mod draft;
 mod entry_index;
@@ -70,9 +69,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 
-pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
-pub use disk::{Disk, DiskFile, FileDisk, FileHandle, FileId, ignore_unsupported};
+pub use disk::{Disk, DiskFile, FileDisk, FileHandle, FileId};
 use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, OpenResult, WriteError, WriteResult};
 pub use free_space::MeasuredSpace;
@@ -81,6 +79,7 @@ pub use jobs::{FinishedJob, Job, JobKind};
 use jobs::{JobOutcome, JobWork};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::worker::{ThreadGroup, Wake};
+pub use kvstore_files::{BackupError, ignore_unsupported};
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{
     Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId,

@@ -4,15 +4,17 @@
 //! record refers to. A marker file exists until the restore is complete. A node does not start in a
 //! directory with that marker, and another restore into it starts from scratch.
 
+use std::io;
+
 use bytes::Bytes;
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_wire::entry::{HardState, JoinRecord, Snapshot};
 use thiserror::Error;
 
-use super::backup::{self, BackupError};
 use super::disk::Disk;
 use super::{
-    Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError, is_node_file_name,
+    BackupError, Batch, OpenError, Storage, StorageEvent, StorageOptions, WriteError,
+    is_node_file_name,
 };
 
 /// The name of the marker file that exists while a restore is incomplete.
@@ -75,13 +77,13 @@ pub fn restore(
     }
     let mut disk = storage.disk;
     let done = disk.remove(UNFINISHED_RESTORE).and_then(|()| disk.sync_dir());
-    Ok(done.map_err(|cause| backup::failed(&*disk, "remove", UNFINISHED_RESTORE, cause))?)
+    Ok(done.map_err(|cause| failed(&*disk, "remove", UNFINISHED_RESTORE, cause))?)
 }
 
 /// Checks that the directory is empty, and creates the file that marks a restore as unfinished. If
 /// that file already exists, removes the data files that the interrupted restore left behind.
 fn clear(disk: &mut dyn Disk) -> Result<(), BackupError> {
-    let names = disk.list().map_err(|cause| backup::failed(disk, "list", "", cause))?;
+    let names = disk.list().map_err(|cause| failed(disk, "list", "", cause))?;
     let is_begun = names.iter().any(|name| name == UNFINISHED_RESTORE);
     let is_nothing =
         |name: &&String| NOTHING.contains(&name.as_str()) || is_begun && is_node_file_name(name);
@@ -90,10 +92,14 @@ fn clear(disk: &mut dyn Disk) -> Result<(), BackupError> {
     }
     if !is_begun {
         let created = disk.create(UNFINISHED_RESTORE).and_then(|_| disk.sync_dir());
-        created.map_err(|cause| backup::failed(disk, "create", UNFINISHED_RESTORE, cause))?;
+        created.map_err(|cause| failed(disk, "create", UNFINISHED_RESTORE, cause))?;
     }
     for name in names.iter().filter(|name| is_node_file_name(name) && *name != UNFINISHED_RESTORE) {
-        disk.remove(name).map_err(|cause| backup::failed(disk, "remove", name, cause))?;
+        disk.remove(name).map_err(|cause| failed(disk, "remove", name, cause))?;
     }
     Ok(())
+}
+
+fn failed(disk: &dyn Disk, action: &'static str, name: &str, cause: io::Error) -> BackupError {
+    BackupError::File { action, path: disk.path_of(name), cause }
 }

@@ -19,10 +19,10 @@ use std::collections::VecDeque;
 use std::io;
 
 use kvstore_core::types::LogIndex;
+use kvstore_files::{io_error_hint, is_out_of_descriptors};
 use kvstore_wire::Writer;
 
 use super::disk::{self, Disk, FileHandle};
-use super::error::{io_error_hint, is_out_of_descriptors};
 use super::segment::{
     PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil,
     page_floor, put_record, record_bytes,

@@ -28,10 +28,10 @@ const CRATES: &[(&str, &str)] = &[
     ("process", "core"),
     ("net", "core wire tls"),
     ("http", "protocol"),
-    ("storage", "core wire protocol"),
+    ("files", ""),
+    ("storage", "core wire protocol files"),
     ("store", "core wire protocol"),
-    // The client uses storage for backup files.
-    ("client", "core wire protocol tls net storage"),
+    ("client", "core wire protocol tls net files"),
     ("cli", "core protocol tls process client"),
     ("local-cluster", "core wire protocol client"),
     // The commands must not depend on the node or the store.
@@ -79,7 +79,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_tls", "kvstore_core::types kvstore_core::worker"),
     (
         "kvstore_storage",
-        "kvstore_protocol kvstore_wire kvstore_core::time kvstore_core::types \
+        "kvstore_files kvstore_protocol kvstore_wire kvstore_core::time kvstore_core::types \
          kvstore_core::worker",
     ),
     ("kvstore_store", "kvstore_protocol kvstore_wire kvstore_core::time kvstore_core::types"),
@@ -123,7 +123,8 @@ const IO: &[(&str, &str)] = &[
         "std::fs",
         "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ src/etcd_layout.rs \
          process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs \
-         net/src/owner.rs cli/src/text_file.rs src/embed/certificates.rs src/restore/",
+         net/src/owner.rs cli/src/text_file.rs src/embed/certificates.rs src/restore/ \
+         crates/files/",
     ),
     (
         "std::net",

@@ -13,7 +13,7 @@ use crate::layers::sources;
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
 /// `kv_etcd`.
 const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
-     crates/raft/src crates/timer-wheel/src crates/wire/src \
+     crates/raft/src crates/timer-wheel/src crates/wire/src crates/files/src \
      crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/api/src \
      etcd/gateway/src";
 /// The files in those folders that belong to one program.

@@ -9,9 +9,9 @@ use std::{fmt, io};
 use bytes::Bytes;
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_files::{self as files, BackupWriter, ParentDirectory};
 use kvstore_net::is_exhausted;
 use kvstore_protocol::client::{ExportId, ExportStep, RequestBody, ResponseBody};
-use kvstore_storage::{self as storage, BackupWriter, FileDisk};
 use ring::digest::{Context, SHA256};
 
 use super::{AsyncClient, Deadline};
@@ -290,7 +290,7 @@ impl AsyncClient {
 }
 
 /// Splits `path` into its directory and its file name.
-fn place_of(path: &Path) -> Result<(FileDisk, String)> {
+fn place_of(path: &Path) -> Result<(ParentDirectory, String)> {
     let unusable = |why: &dyn fmt::Display| {
         BackupError::InvalidPath(format!("cannot store a backup as {}: {why}", path.display()))
     };
@@ -298,16 +298,16 @@ fn place_of(path: &Path) -> Result<(FileDisk, String)> {
     if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return Err(unusable(&"it exists and is not a regular file"));
     }
-    FileDisk::of_file(path).map_err(|error| match &error {
-        storage::BackupError::File { cause, .. } if is_exhausted(cause) => of_file(error),
+    ParentDirectory::of_file(path).map_err(|error| match &error {
+        files::BackupError::File { cause, .. } if is_exhausted(cause) => of_file(error),
         _ => unusable(&error),
     })
 }
 
-fn of_file(error: storage::BackupError) -> BackupError {
+fn of_file(error: files::BackupError) -> BackupError {
     let kind = match &error {
-        storage::BackupError::Exists { path } => return BackupError::Exists(path.into()),
-        storage::BackupError::File { cause, .. } => cause.kind(),
+        files::BackupError::Exists { path } => return BackupError::Exists(path.into()),
+        files::BackupError::File { cause, .. } => cause.kind(),
         _ => io::ErrorKind::ResourceBusy,
     };
     io::Error::new(kind, error).into()

@@ -8,7 +8,6 @@ mod node_files;
 mod shortage;
 mod workers;
 
-use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -18,14 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore_core::worker::{ThreadGroup, Wake};
+pub use kvstore_files::{DiskFile, FileHandle, FileId};
+use kvstore_files::{
+    PRIVATE, file_names, ignore_unsupported, io_error_hint, is_out_of_descriptors, parent_of,
+};
+pub(super) use kvstore_files::{read_exact, write_all};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, test_kill_process};
 
 use self::node_files::{check_files, make_private};
 use self::workers::Workers;
-use super::error::{io_error_hint, is_out_of_descriptors};
-use super::{BackupError, FinishedJob, Job, OpenError, OpenResult};
+use super::{FinishedJob, Job, OpenError, OpenResult};
 
 /// One flat directory of files. File names contain no path separators.
 ///
@@ -43,16 +46,6 @@ pub trait Disk: Debug {
 
     /// Creates an empty file. Fails if the name exists.
     fn create(&mut self, name: &str) -> io::Result<FileHandle>;
-
-    /// Creates an empty file for the caller's exclusive use, replacing one left by a process that
-    /// has exited. Returns `None` if another process may still be using the file. The default
-    /// implementation assumes that no other process uses the directory.
-    fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
-        match self.remove(name) {
-            Err(cause) if cause.kind() != ErrorKind::NotFound => Err(cause),
-            _ => self.create(name).map(Some),
-        }
-    }
 
     /// Opens an existing file for reading and writing.
     fn open(&mut self, name: &str) -> io::Result<FileHandle>;
@@ -125,84 +118,10 @@ pub trait Disk: Debug {
     }
 }
 
-/// An open file of a [`Disk`]. Jobs take it to the worker threads.
-pub trait DiskFile: Debug + Send + Sync {
-    /// Returns the size of the file in bytes.
-    fn size(&self) -> io::Result<u64>;
-
-    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the
-    /// end of the file.
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
-
-    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number
-    /// of bytes written.
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize>;
-
-    /// Makes all earlier writes to the file durable.
-    fn sync(&self) -> io::Result<()>;
-
-    /// Returns this file's id, which can be compared with the result of [`Disk::look_up`].
-    fn id(&self) -> io::Result<FileId> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    /// Truncates `bytes` from the end of a removed but still open file, to free its space
-    /// gradually. Returns `false` if nothing was truncated, as in the default implementation.
-    fn shorten(&self, _bytes: u64) -> bool {
-        false
-    }
-}
-
-/// The device and the inode of a file. No other file has them while it is open.
-pub type FileId = (u64, u64);
-
-/// A shared handle to an open file. Dropping the last handle closes the file.
-pub type FileHandle = Arc<dyn DiskFile>;
-
 /// Returns the size of the file `name`, in bytes.
 pub(super) fn file_bytes(disk: &mut dyn Disk, name: &str) -> io::Result<u64> {
     disk.open(name)?.size()
 }
-
-/// Reads `length` bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
-pub(super) fn read_exact(file: &FileHandle, mut offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests'
-    // builds.
-    let mut bytes = vec![0; length];
-    let mut into = &mut bytes[..];
-    while !into.is_empty() {
-        match file.read_at(offset, into) {
-            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Ok(count) => {
-                offset += count as u64;
-                into = &mut into[count..];
-            }
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(bytes)
-}
-
-/// Writes all of `bytes` at `offset`, continuing after short writes.
-pub(super) fn write_all(file: &FileHandle, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {
-    while !bytes.is_empty() {
-        match file.write_at(offset, bytes) {
-            Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(count) => {
-                offset += count as u64;
-                bytes = &bytes[count..];
-            }
-            // A signal interrupted the call before it wrote anything, so it is safe to retry.
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
-}
-
-/// The file mode: data files are accessible only to their owner.
-const PRIVATE: u32 = 0o600;
 
 /// The name of the lock file that marks a directory as in use. It contains the process id.
 pub(super) const LOCK: &str = "lock";
@@ -216,8 +135,7 @@ pub(super) const LOCK: &str = "lock";
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<LockHolder>,
-    /// The open lock file. It is `None` for a backup's directory. It is also `None` if a data
-    /// directory has no lock file yet, until `occupy` creates one.
+    /// The open lock file. It is `None` if the directory has none yet, until `occupy` creates one.
     lock: Option<Arc<LockHolder>>,
     is_read_only: bool,
     overwrites_in_place: bool,
@@ -333,28 +251,6 @@ impl FileDisk {
         Ok(Self::of(path, directory, lock, true))
     }
 
-    /// Opens the parent directory of a standalone file, such as a backup, without locking it.
-    /// Returns the directory and the file's name.
-    ///
-    /// # Errors
-    /// [`BackupError::File`] if the directory cannot be opened or `path` has no valid file name.
-    pub fn of_file(path: &Path) -> Result<(Self, String), BackupError> {
-        let parent = parent_of(path);
-        let name = path.file_name().and_then(OsStr::to_str);
-        let failed = |action, path: &Path, cause| {
-            let path = path.display().to_string();
-            BackupError::File { action, path, cause }
-        };
-        let Some(name) = name else {
-            let what =
-                if path.is_dir() { ErrorKind::IsADirectory } else { ErrorKind::InvalidFilename };
-            return Err(failed("use", path, what.into()));
-        };
-        let directory =
-            File::open(parent).map_err(|cause| failed("open the directory", parent, cause))?;
-        Ok((Self::of(parent, directory, None, false), name.to_owned()))
-    }
-
     /// Checks that the current user may create files in the directory, and write to its lock file
     /// and to the files in `names`.
     ///
@@ -428,24 +324,6 @@ fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     }
 }
 
-/// Returns the `result` of a sync, but turns it into `Ok` if the file system does not support
-/// syncing, as on many network shares. Use this only outside a data directory, where no
-/// acknowledged write depends on the sync.
-///
-/// # Errors
-/// Returns every other error in `result`.
-pub fn ignore_unsupported(result: io::Result<()>) -> io::Result<()> {
-    let unsupported = [Errno::INVAL, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS];
-    match result.as_ref().err().and_then(Errno::from_io_error) {
-        Some(errno) if unsupported.contains(&errno) => Ok(()),
-        _ => result,
-    }
-}
-
-fn parent_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Creates `path` and any missing parents, and syncs the new directory entries.
 fn create_durably(path: &Path) -> io::Result<()> {
     let parent = parent_of(path);
@@ -514,57 +392,12 @@ impl Disk for FileDisk {
     }
 
     fn list(&mut self) -> io::Result<Vec<String>> {
-        // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
-        let mut names = Vec::new();
-        for entry in self.open_when_possible("", || fs::read_dir(&self.path))? {
-            let entry = entry?;
-            if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                names.extend(entry.file_name().into_string());
-            }
-        }
-        Ok(names)
+        file_names(self.open_when_possible("", || fs::read_dir(&self.path))?)
     }
 
     fn create(&mut self, name: &str) -> io::Result<FileHandle> {
         self.writable()?;
         Ok(Arc::new(self.open_file(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?))
-    }
-
-    fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
-        self.writable()?;
-        let path = self.path.join(name);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).mode(PRIVATE);
-        let is_there = |file: &File| {
-            let inode = file.metadata().map(|file| file.ino()).ok();
-            fs::symlink_metadata(&path).is_ok_and(|found| Some(found.ino()) == inode)
-        };
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        match options.clone().custom_flags(flags.bits().cast_signed()).open(&path) {
-            Ok(left) => {
-                if !left.metadata()?.is_file() {
-                    return Err(ErrorKind::AlreadyExists.into());
-                }
-                // Leave the existing file alone if another process has locked or replaced it,
-                // because that process may still be writing.
-                if left.try_lock().is_err() || !is_there(&left) {
-                    return Ok(None);
-                }
-                // Remove the leftover file instead of reusing it: other users may be able to read
-                // it, or have it open. The new file is accessible only to its owner.
-                fs::remove_file(&path)?;
-            }
-            Err(cause) if cause.kind() == ErrorKind::NotFound => {}
-            Err(cause) => return Err(cause),
-        }
-        let file = match options.create_new(true).open(&path) {
-            Err(cause) if cause.kind() == ErrorKind::AlreadyExists => return Ok(None),
-            created => created?,
-        };
-        // Between creating and locking the new file, another process may have mistaken it for a
-        // leftover, and locked or removed it.
-        let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
-        Ok(if is_taken { None } else { Some(Arc::new(file)) })
     }
 
     fn open(&mut self, name: &str) -> io::Result<FileHandle> {
@@ -645,35 +478,6 @@ impl Disk for FileDisk {
 
     fn next_done(&mut self) -> Option<FinishedJob> {
         self.workers.as_ref()?.next_done()
-    }
-}
-
-impl DiskFile for File {
-    fn size(&self) -> io::Result<u64> {
-        Ok(self.metadata()?.len())
-    }
-
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        FileExt::read_at(self, into, offset)
-    }
-
-    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
-        FileExt::write_at(self, bytes, offset)
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
-        self.sync_data()
-    }
-
-    fn id(&self) -> io::Result<FileId> {
-        self.metadata().map(|file| (file.dev(), file.ino()))
-    }
-
-    fn shorten(&self, bytes: u64) -> bool {
-        // Do not truncate a file that the operator has kept through a hard link.
-        let found = self.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
-        found.is_some_and(|found| self.set_len(found.len() - bytes).is_ok())
     }
 }
 

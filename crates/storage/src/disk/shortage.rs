@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{io, thread};
 
+use kvstore_files::is_out_of_descriptors;
+
 use super::{Disk, FileDisk};
-use crate::error::is_out_of_descriptors;
 
 /// The time between two attempts. The kernel has no event for a descriptor that becomes free.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

@@ -1,13 +1,13 @@
 //! Tests backup files and restores, with a crash or I/O error at every operation.
 
 use std::assert_matches;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
-use kvstore_storage::{
-    BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore,
-};
+use kvstore_files::{BackupDirectory, BackupError, BackupWriter, FileHandle, ParentDirectory};
+use kvstore_storage::{Disk, OpenError, RestoreError, Storage, restore};
 use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{Configuration, HardState, Member, Snapshot};
@@ -31,6 +31,39 @@ fn snapshot_file() -> Vec<u8> {
     save(&mut storage, INDEX, Term(3)).unwrap();
     let name = disk.names().into_iter().find(|name| name.ends_with(".snap")).unwrap();
     disk.content(&name)
+}
+
+/// A backup's directory on a simulated disk, which no other process uses.
+#[derive(Debug)]
+struct SimDirectory(SimDisk);
+
+impl BackupDirectory for SimDirectory {
+    fn list(&mut self) -> io::Result<Vec<String>> {
+        Disk::list(&mut self.0)
+    }
+
+    fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
+        match self.remove(name) {
+            Err(cause) if cause.kind() != ErrorKind::NotFound => Err(cause),
+            _ => Disk::create(&mut self.0, name).map(Some),
+        }
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        Disk::rename(&mut self.0, from, to)
+    }
+
+    fn remove(&mut self, name: &str) -> io::Result<()> {
+        Disk::remove(&mut self.0, name)
+    }
+
+    fn sync_dir(&mut self) -> io::Result<()> {
+        Disk::sync_dir(&mut self.0)
+    }
+
+    fn path_of(&self, name: &str) -> String {
+        Disk::path_of(&self.0, name)
+    }
 }
 
 fn write(mut writer: BackupWriter, bytes: &[u8]) -> Result<(), BackupError> {
@@ -64,7 +97,8 @@ fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
         let disk = SimDisk::new(number);
         disk.put("b", b"the one before".to_vec());
         disk.put("b.kvstore.part", b"of an attempt that died".to_vec());
-        let make = |disk: SimDisk| write(BackupWriter::begin(disk, "b", true)?, &bytes);
+        let make =
+            |disk: SimDisk| write(BackupWriter::begin(SimDirectory(disk), "b", true)?, &bytes);
         disk.set_fault(fault);
         let before = disk.operations();
         let made = make(disk.clone());
@@ -110,7 +144,7 @@ fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("b");
     let begin = |may_replace| {
-        let (disk, name) = FileDisk::of_file(&path).unwrap();
+        let (disk, name) = ParentDirectory::of_file(&path).unwrap();
         BackupWriter::begin(disk, &name, may_replace)
     };
     let names = || std::fs::read_dir(directory.path()).unwrap().count();
@@ -148,7 +182,7 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
     let bytes = snapshot_file();
     let directory = tempfile::tempdir().unwrap();
     let begin = |name: &str| {
-        let (disk, name) = FileDisk::of_file(&directory.path().join(name)).unwrap();
+        let (disk, name) = ParentDirectory::of_file(&directory.path().join(name)).unwrap();
         BackupWriter::begin(disk, &name, false).unwrap()
     };
     let kept = ["downloaded.part", "monday"];

@@ -13,8 +13,7 @@ use std::io;
 
 use thiserror::Error;
 
-use super::disk::{self, Disk, FileHandle, ignore_unsupported};
-use super::error::io_error_hint;
+use crate::{BackupDirectory, FileHandle, ignore_unsupported, io_error_hint, write_all};
 
 /// An error from writing, reading or restoring a backup.
 #[derive(Debug, Error)]
@@ -66,7 +65,7 @@ fn hint(cause: &io::Error) -> String {
 /// removes that file.
 #[derive(Debug)]
 pub struct BackupWriter {
-    disk: Box<dyn Disk>,
+    disk: Box<dyn BackupDirectory>,
     name: String,
     /// The name of the temporary file.
     part: String,
@@ -84,7 +83,11 @@ impl BackupWriter {
     ///
     /// # Errors
     /// Fails if the file exists or the directory cannot be listed.
-    pub fn check_name(disk: &mut dyn Disk, name: &str, replace: bool) -> Result<(), BackupError> {
+    pub fn check_name(
+        disk: &mut dyn BackupDirectory,
+        name: &str,
+        replace: bool,
+    ) -> Result<(), BackupError> {
         let names =
             disk.list().map_err(|cause| failed(disk, "list the directory of", name, cause))?;
         if !replace && names.iter().any(|other| other == name) {
@@ -99,7 +102,7 @@ impl BackupWriter {
     /// # Errors
     /// Fails if another process is writing a backup with this name, or on an I/O error.
     pub fn begin(
-        mut disk: impl Disk + 'static,
+        mut disk: impl BackupDirectory + 'static,
         name: &str,
         may_replace: bool,
     ) -> Result<Self, BackupError> {
@@ -134,7 +137,7 @@ impl BackupWriter {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
-        let written = disk::write_all(&self.file, self.written_bytes, bytes);
+        let written = write_all(&self.file, self.written_bytes, bytes);
         self.written_bytes += bytes.len() as u64;
         written.map_err(|cause| failed(&*self.disk, "write", &self.part, cause))
     }
@@ -167,7 +170,7 @@ impl Drop for BackupWriter {
 
 /// Removes the temporary files of interrupted backups, except the file named `local`. Skips files
 /// that a running writer has locked, and ignores errors.
-fn remove_leftovers(disk: &mut dyn Disk, local: &str) {
+fn remove_leftovers(disk: &mut dyn BackupDirectory, local: &str) {
     let names = disk.list().unwrap_or_default();
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED) && *name != local) {
         if let Ok(Some(_locked)) = disk.claim(name) {
@@ -176,8 +179,8 @@ fn remove_leftovers(disk: &mut dyn Disk, local: &str) {
     }
 }
 
-pub(super) fn failed(
-    disk: &dyn Disk,
+fn failed(
+    disk: &dyn BackupDirectory,
     action: &'static str,
     name: &str,
     cause: io::Error,
