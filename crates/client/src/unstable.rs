@@ -17,8 +17,8 @@ pub fn with_local_node(options: crate::Options, node: LocalNode) -> crate::Optio
 }
 
 /// Returns `options` for a client that calls `report` with the key of each
-/// [foreign](dispatcher::lock_name) contender that it waits for.
+/// [custom](dispatcher::lock_name) contender that it waits for.
 #[must_use]
-pub fn with_foreign_contender_report(options: crate::Options, report: fn(&[u8])) -> crate::Options {
-    crate::Options { on_foreign_contender: Some(report), ..options }
+pub fn with_custom_contender_report(options: crate::Options, report: fn(&[u8])) -> crate::Options {
+    crate::Options { on_custom_contender: Some(report), ..options }
 }

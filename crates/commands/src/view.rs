@@ -21,7 +21,7 @@ use bytes::BytesMut;
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_client::{AuthError, Error, Secret, StoreError};
 use kvstore_http::{Head, Responder, Response};
-use kvstore_net::{ForeignOwner, OwnerCheck};
+use kvstore_net::{OwnerCheck, UntrustedOwner};
 use kvstore_process::stdout;
 use kvstore_tls::{BlockingTls, Credential, Tls};
 
@@ -114,18 +114,19 @@ impl ViewProxy {
     ) -> io::Result<!> {
         loop {
             let (mut browser, _) = listener.accept()?;
-            let foreign = self.owners.as_ref().and_then(|owners| owners.foreign_owner(&browser));
+            let untrusted =
+                self.owners.as_ref().and_then(|owners| owners.untrusted_owner(&browser));
             let proxy = Arc::clone(&self);
             let node = node.clone();
             // Errors are ignored, because a browser may disconnect at any time.
-            thread::spawn(move || proxy.serve(&mut browser, foreign, node));
+            thread::spawn(move || proxy.serve(&mut browser, untrusted, node));
         }
     }
 
     fn serve(
         self: &Arc<Self>,
         browser: &mut TcpStream,
-        foreign: Option<ForeignOwner>,
+        untrusted: Option<UntrustedOwner>,
         node: Option<String>,
     ) -> io::Result<()> {
         browser.set_read_timeout(Some(TIMEOUT))?;
@@ -134,7 +135,7 @@ impl ViewProxy {
             Ok(request) => request,
             Err(rejection) => return respond(browser, &rejection, &[]),
         };
-        if let Some(owner) = foreign {
+        if let Some(owner) = untrusted {
             let why = owner.rejection("start `kv_client view` with --insecure");
             return respond(browser, &Response::line(403, &why), &[]);
         }

@@ -45,7 +45,7 @@ pub use in_process::{PassedConnection, PipeSocket};
 use kvstore_core::time::Duration;
 use mio::Token;
 pub use names::{Resolver, resolve};
-pub use owner::{ForeignOwner, OwnerCheck};
+pub use owner::{OwnerCheck, UntrustedOwner};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
@@ -164,7 +164,7 @@ pub trait Socket: Debug {
     /// Returns the owner of the remote end if the connection is on a [private](Port::make_private)
     /// port, and that owner is neither this process's account nor root. On a dialled connection,
     /// call this only once the remote end has sent something.
-    fn foreign_owner(&self) -> Option<ForeignOwner> {
+    fn untrusted_owner(&self) -> Option<UntrustedOwner> {
         None
     }
 }
@@ -197,8 +197,8 @@ impl<S: Socket + ?Sized> Socket for Box<S> {
         S::peer_address(self)
     }
 
-    fn foreign_owner(&self) -> Option<ForeignOwner> {
-        S::foreign_owner(self)
+    fn untrusted_owner(&self) -> Option<UntrustedOwner> {
+        S::untrusted_owner(self)
     }
 }
 

@@ -21,7 +21,7 @@ const DEFAULT_OVERFLOW_UID: u32 = 65_534;
 
 /// Why the other end of a connection does not count as this process's account or root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForeignOwner {
+pub enum UntrustedOwner {
     /// It belongs to the account with this id.
     Account(u32),
     /// It has this id, which also stands for every account that the user namespace does not map.
@@ -34,7 +34,7 @@ pub enum ForeignOwner {
     Unknown(ErrorKind),
 }
 
-impl ForeignOwner {
+impl UntrustedOwner {
     /// Returns the message that rejects the connection, and says how to remove the cause.
     /// `alternative` is a clause that says how the operator can allow the connection regardless.
     pub fn rejection(self, alternative: &str) -> String {
@@ -51,7 +51,7 @@ impl ForeignOwner {
     }
 }
 
-impl fmt::Display for ForeignOwner {
+impl fmt::Display for UntrustedOwner {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Account(uid) => {
@@ -136,18 +136,18 @@ impl OwnerCheck {
 
     /// Returns the owner of the other end of a TCP `connection`, unless that is this process's
     /// account or root. The other end of a dialled connection has an owner only once it is accepted.
-    pub fn foreign_owner(&self, connection: &impl AsFd) -> Option<ForeignOwner> {
+    pub fn untrusted_owner(&self, connection: &impl AsFd) -> Option<UntrustedOwner> {
         let socket = SockRef::from(connection);
         match self.other_end(&socket).and_then(|addresses| self.sockets.describe(addresses)) {
-            Ok(Description { is_listener: false, inode: 0, .. }) => Some(ForeignOwner::Closed),
+            Ok(Description { is_listener: false, inode: 0, .. }) => Some(UntrustedOwner::Closed),
             Ok(Description { is_listener: false, uid, .. }) => self.judge(uid),
             // A connection that has been reset has no remote address.
-            _ if socket.peer_addr().is_err() => Some(ForeignOwner::Closed),
+            _ if socket.peer_addr().is_err() => Some(UntrustedOwner::Closed),
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                Some(ForeignOwner::Unknown(error.kind()))
+                Some(UntrustedOwner::Unknown(error.kind()))
             }
             // The connection is open, so its other end exists, but under other addresses.
-            _ => Some(ForeignOwner::Translated),
+            _ => Some(UntrustedOwner::Translated),
         }
     }
 
@@ -169,11 +169,11 @@ impl OwnerCheck {
         }
     }
 
-    fn judge(&self, uid: u32) -> Option<ForeignOwner> {
+    fn judge(&self, uid: u32) -> Option<UntrustedOwner> {
         if Some(uid) == self.overflow_uid {
-            return Some(ForeignOwner::Ambiguous(uid));
+            return Some(UntrustedOwner::Ambiguous(uid));
         }
-        (uid != self.local_uid && uid != 0).then_some(ForeignOwner::Account(uid))
+        (uid != self.local_uid && uid != 0).then_some(UntrustedOwner::Account(uid))
     }
 }
 
@@ -239,7 +239,7 @@ mod tests {
             let (check, dialled, accepted) = connect(host);
             dialled.shutdown(std::net::Shutdown::Write).unwrap();
             assert_eq!(
-                [dialled, accepted].each_ref().map(|end| check.foreign_owner(end)),
+                [dialled, accepted].each_ref().map(|end| check.untrusted_owner(end)),
                 [None; 2]
             );
         }
@@ -252,23 +252,23 @@ mod tests {
             SockRef::from(&dialled).set_linger(linger).unwrap();
             drop(dialled);
             assert_eq!(accepted.read(&mut [0]).unwrap_or(0), 0);
-            assert_eq!(check.foreign_owner(&accepted), Some(ForeignOwner::Closed));
+            assert_eq!(check.untrusted_owner(&accepted), Some(UntrustedOwner::Closed));
         }
     }
 
     #[test]
-    fn unmapped_id_is_foreign_even_if_it_is_that_of_this_process() {
+    fn unmapped_id_is_untrusted_even_if_it_is_that_of_this_process() {
         let check = |overflow_uid| OwnerCheck {
             local_uid: DEFAULT_OVERFLOW_UID,
             overflow_uid,
             ..OwnerCheck::open().unwrap()
         };
         let ids = [0, 1000, DEFAULT_OVERFLOW_UID];
-        let other = Some(ForeignOwner::Account(1000));
+        let other = Some(UntrustedOwner::Account(1000));
         assert_eq!(ids.map(|uid| check(None).judge(uid)), [None, other, None]);
         assert_eq!(
             ids.map(|uid| check(Some(DEFAULT_OVERFLOW_UID)).judge(uid)),
-            [None, other, Some(ForeignOwner::Ambiguous(DEFAULT_OVERFLOW_UID))]
+            [None, other, Some(UntrustedOwner::Ambiguous(DEFAULT_OVERFLOW_UID))]
         );
     }
 }

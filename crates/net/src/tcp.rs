@@ -18,7 +18,7 @@ use rustix::io::fcntl_dupfd_cloexec;
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
 use super::{
-    ConnectionId, ForeignOwner, ListenerKind, OwnerCheck, Readiness, Socket, SocketDriver,
+    ConnectionId, ListenerKind, OwnerCheck, Readiness, Socket, SocketDriver, UntrustedOwner,
 };
 
 /// The event token of the main listener. It cannot collide with a connection's token, because
@@ -109,7 +109,8 @@ impl Port {
     }
 
     /// Makes the port private if it is on loopback: its connections then report a
-    /// [foreign owner](Socket::foreign_owner). So do those that its [`TcpDriver`] dials on loopback.
+    /// [untrusted owner](Socket::untrusted_owner). So do those that its [`TcpDriver`] dials on
+    /// loopback.
     ///
     /// # Errors
     /// Fails like [`OwnerCheck::for_listener`].
@@ -278,7 +279,7 @@ pub struct TcpSocket {
     /// Is `None` if the owner of the remote end does not matter.
     owners: Option<Arc<OwnerCheck>>,
     /// The result of `owners`, which is asked only once.
-    foreign_owner: OnceLock<Option<ForeignOwner>>,
+    untrusted_owner: OnceLock<Option<UntrustedOwner>>,
 }
 
 impl TcpSocket {
@@ -294,7 +295,7 @@ impl TcpSocket {
     /// Like `new`, but also looks up the caller's owner, which is lost once the caller closes.
     fn accepted(stream: TcpStream, owners: Option<Arc<OwnerCheck>>) -> io::Result<Self> {
         let socket = Self { owners, ..Self::new(stream)? };
-        socket.foreign_owner();
+        socket.untrusted_owner();
         Ok(socket)
     }
 
@@ -384,7 +385,7 @@ impl TcpSocket {
 /// Wraps a connected socket as it is, even if it has a [reserved](reserve_descriptors) descriptor.
 impl From<TcpStream> for TcpSocket {
     fn from(stream: TcpStream) -> Self {
-        Self { stream, is_unix: false, owners: None, foreign_owner: OnceLock::new() }
+        Self { stream, is_unix: false, owners: None, untrusted_owner: OnceLock::new() }
     }
 }
 
@@ -431,8 +432,8 @@ impl Socket for TcpSocket {
         }
     }
 
-    fn foreign_owner(&self) -> Option<ForeignOwner> {
-        *self.foreign_owner.get_or_init(|| self.owners.as_ref()?.foreign_owner(&self.stream))
+    fn untrusted_owner(&self) -> Option<UntrustedOwner> {
+        *self.untrusted_owner.get_or_init(|| self.owners.as_ref()?.untrusted_owner(&self.stream))
     }
 }
 

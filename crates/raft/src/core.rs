@@ -10,7 +10,7 @@ use super::latency::WriteLatency;
 use super::log::{Log, Position};
 use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
-use super::rivals::Rivals;
+use super::rivals::SplitVoteDelays;
 use super::snapshots::SnapshotInput;
 use super::timeouts::{RETRANSMISSION_TIME, Timeouts};
 use kvstore_core::time::{Duration, Instant, nanos};
@@ -46,7 +46,7 @@ pub(super) struct Core {
     pub(super) snapshot_inputs: Vec<SnapshotInput>,
     pub(super) numbers: UniqueCounter,
     pub(super) timeouts: Timeouts,
-    pub(super) rivals: Rivals,
+    pub(super) rivals: SplitVoteDelays,
     /// The speed of this node's disk.
     pub(super) latency: WriteLatency,
 }
@@ -142,7 +142,7 @@ impl Core {
             snapshot_inputs: Vec::new(),
             numbers,
             timeouts: Timeouts::default(),
-            rivals: Rivals::default(),
+            rivals: SplitVoteDelays::default(),
             latency: WriteLatency::default(),
         }
     }

@@ -23,7 +23,7 @@ use kvstore_core::time::{Duration, Instant};
 /// The deadlines with which a node with a slow disk avoids split votes. The module documentation
 /// gives the rules.
 #[derive(Debug, Default)]
-pub(super) struct Rivals {
+pub(super) struct SplitVoteDelays {
     /// This node ignores pre-votes until this time.
     ignored_until: Instant,
     /// Until this time, granting a pre-vote does not postpone this node's campaign again. A rival
@@ -67,7 +67,7 @@ impl Raft {
             && self.leader().is_none()
         {
             let wait = write.min(self.core.election_max());
-            self.core.rivals = Rivals { ignored_until: now + wait, next_wait_at: now };
+            self.core.rivals = SplitVoteDelays { ignored_until: now + wait, next_wait_at: now };
             let voting =
                 if matches!(self.role, Role::Candidate(_)) { write * 2 } else { Duration::ZERO };
             let until = now + voting + self.core.random_between(wait, wait * 4);

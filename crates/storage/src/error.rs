@@ -74,7 +74,7 @@ pub enum OpenError {
         "{path} has the name of a data file, but the directory has no log; nothing was changed. \
          Move the file away, or choose another directory"
     )]
-    Foreign {
+    NameClash {
         /// The path of the file.
         path: String,
     },

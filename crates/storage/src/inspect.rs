@@ -8,8 +8,8 @@ use kvstore_core::types::{ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_wire::entry::SnapshotId;
 
 use super::disk::{self, Disk};
-use super::foreign::is_own_snapshot;
 use super::key::KEY;
+use super::name_clash::is_own_snapshot;
 use super::recovery::{self, Segment, Survey};
 use super::segment::{RecordKind, torn_tail};
 use super::snapshot_file::{is_snapshot_name, snapshot_name};

@@ -17,7 +17,7 @@ use kvstore_wire::entry::{Entry, SnapshotId};
 use kvstore_wire::layout::take_whole;
 
 use super::disk::{self, Disk};
-use super::foreign::is_own_snapshot;
+use super::name_clash::is_own_snapshot;
 use super::recovery::{check_format, list, open, read_snapshot, segment_numbers, unreadable};
 use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, scan_past_damage};
 use super::snapshot_file::snapshot_index;

@@ -57,7 +57,7 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
                 OpenError::Locked { .. }
                 | OpenError::Directory { .. }
                 | OpenError::NoFile { .. }
-                | OpenError::Foreign { .. },
+                | OpenError::NameClash { .. },
             ),
         ) => format!("{error} (--data-dir)"),
         (_, Some(OpenError::Damaged { .. })) => {

@@ -359,7 +359,7 @@ impl Replica {
                 |storage| self.membership.join.store(storage),
             )?
         {
-            self.divergence.on_foreign_snapshot(leader);
+            self.divergence.on_divergent_snapshot(leader);
         }
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);

@@ -132,7 +132,7 @@ impl Divergence {
     }
 
     /// Notes that `leader` has sent a snapshot that would erase committed entries.
-    pub(crate) fn on_foreign_snapshot(&mut self, leader: Member) {
+    pub(crate) fn on_divergent_snapshot(&mut self, leader: Member) {
         self.displaced_by = Some(leader);
     }
 

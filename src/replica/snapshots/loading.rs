@@ -102,12 +102,12 @@ impl Snapshots {
         let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
             return Ok(None);
         };
-        let is_foreign =
+        let diverges =
             storage.received_snapshot().is_some_and(|it| raft.log().has_diverged_from(it));
         match decoded {
             Err(why) => self.reject_snapshot(now, from, id, &why, storage, names),
             // Only a rollback or a faulty peer can cause this.
-            Ok(loaded) if is_foreign || raft.is_leader() || !raft.status().needs_snapshot(&id) => {
+            Ok(loaded) if diverges || raft.is_leader() || !raft.status().needs_snapshot(&id) => {
                 storage.drop_in_background(loaded);
                 let why = "it contradicts the committed log";
                 self.reject_snapshot(now, from, id, &why, storage, names);
@@ -141,7 +141,7 @@ impl Snapshots {
                 );
             }
         }
-        Ok(is_foreign.then_some(from))
+        Ok(diverges.then_some(from))
     }
 
     /// Moves through the stages of loading as far as possible, and returns the result of the last

@@ -23,7 +23,7 @@ use kvstore_core::queue::Queue;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
-use kvstore_net::{ConnectionId, ForeignOwner};
+use kvstore_net::{ConnectionId, UntrustedOwner};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::{Request, RequestDecodeError, Response, ResponseBody};
@@ -154,7 +154,7 @@ impl InFlightHistogram {
 /// wait for a flush.
 ///
 /// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`, and
-/// `ungreeted` and `foreign` are subsets of them.
+/// `ungreeted` and `untrusted` are subsets of them.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
@@ -162,7 +162,7 @@ pub(super) struct Clients {
     /// because a response could overtake the server's hello.
     ungreeted: BTreeSet<ConnectionId>,
     /// The clients of other Unix accounts, which are served only while authentication is on.
-    pub(super) foreign: BTreeMap<ConnectionId, ForeignOwner>,
+    pub(super) untrusted: BTreeMap<ConnectionId, UntrustedOwner>,
     budget: Budget,
     /// The bytes buffered for incomplete frames, per connection and per account (certificate
     /// owner).
@@ -330,7 +330,7 @@ impl Clients {
         self.sampler.on_hello(id, address, client.certified.user.clone(), client.is_proxy);
         self.clients.insert(id, client);
         self.ungreeted.insert(id);
-        self.foreign.extend(connections.foreign_owner(id).map(|owner| (id, owner)));
+        self.untrusted.extend(connections.untrusted_owner(id).map(|owner| (id, owner)));
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
     }
@@ -406,7 +406,7 @@ impl Clients {
         }
         self.forget(id);
         self.ungreeted.remove(&id);
-        self.foreign.remove(&id);
+        self.untrusted.remove(&id);
         self.sampler.on_gone(id);
         let Some(client) = self.clients.remove(id) else { return };
         if !client.is_proxy {

@@ -8,7 +8,7 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::{MAX_HEAD_BYTES, Responder, Response};
-use kvstore_net::{ConnectionId, ForeignOwner, ListenerKind};
+use kvstore_net::{ConnectionId, ListenerKind, UntrustedOwner};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
 use crate::server::conn::{
@@ -39,7 +39,7 @@ pub(crate) struct Visitor {
     /// The caller towards whose limits its logins count.
     pub(crate) caller: Caller,
     /// Its Unix account, if the node serves that account only while authentication is on.
-    pub(crate) foreign_owner: Option<ForeignOwner>,
+    pub(crate) untrusted_owner: Option<UntrustedOwner>,
 }
 
 /// The state of one HTTP connection.
@@ -317,7 +317,7 @@ impl HttpConnections {
             certified: user.as_deref().map(str::to_owned),
             ticket: self.states.get(id)?.ticket.clone(),
             caller: Caller::new(Some(Account::of_machine(address)), address, id.to_u64()),
-            foreign_owner: connections.foreign_owner(id),
+            untrusted_owner: connections.untrusted_owner(id),
         })
     }
 

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_host_header_is_rejected_only_on_loopback() {
+    fn unknown_host_header_is_rejected_only_on_loopback() {
         let head = b"GET /livez HTTP/1.1\r\nHost: evil.example\r\n\r\n";
         assert_eq!(asked_at(REMOTE, head), [(Ok(HttpRoute::Alive), true)]);
         assert_eq!(

@@ -93,8 +93,8 @@ impl MessageBus {
 
     /// Closes the connections of the clients that belong to other Unix accounts. Unless the node
     /// `has_caught_up`, they may try again, because it may yet learn that authentication is on.
-    pub(in crate::server) fn reject_foreign_clients(&mut self, has_caught_up: bool) {
-        while let Some((id, owner)) = self.clients.foreign.pop_first() {
+    pub(in crate::server) fn reject_untrusted_clients(&mut self, has_caught_up: bool) {
+        while let Some((id, owner)) = self.clients.untrusted.pop_first() {
             let cause = if has_caught_up {
                 CloseCause::of_owner(owner, CLIENT_REMEDY)
             } else {

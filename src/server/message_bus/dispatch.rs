@@ -60,7 +60,7 @@ impl MessageBus {
             ConnectionKind::Dialled(_) => matches!(kind, FrameKind::Proof | FrameKind::PeerHello),
             _ => false,
         };
-        if is_from_new_peer && let Some(owner) = connections.foreign_owner(id) {
+        if is_from_new_peer && let Some(owner) = connections.untrusted_owner(id) {
             self.end(id, CloseCause::of_owner(owner, PEER_REMEDY));
             return Ok(());
         }

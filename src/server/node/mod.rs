@@ -179,7 +179,7 @@ impl Node {
         if self.bus.is_confined(client) {
             self.replica.confine(client);
         }
-        if self.bus.clients.foreign.contains_key(&ConnectionId::from_u64(client.0)) {
+        if self.bus.clients.untrusted.contains_key(&ConnectionId::from_u64(client.0)) {
             self.replica.require_authentication(client);
         }
         self.greet_clients(now);
@@ -191,8 +191,8 @@ impl Node {
     /// A client takes the cluster's id from the hello, and rejects any other id from then on. The
     /// hello therefore waits while a crash could still erase the log entry that holds the id.
     fn greet_clients(&mut self, now: Instant) {
-        if !self.bus.clients.foreign.is_empty() && self.replica.authorizer().is_open() {
-            self.bus.reject_foreign_clients(self.replica.has_caught_up());
+        if !self.bus.clients.untrusted.is_empty() && self.replica.authorizer().is_open() {
+            self.bus.reject_untrusted_clients(self.replica.has_caught_up());
         }
         if !self.replica.may_forget_cluster() {
             self.bus.greet_clients(|| self.replica.server_hello(now));

@@ -1,7 +1,7 @@
 //! What a node shows about itself: its HTTP pages, the live view and the reports to its handle.
 
 use kvstore_core::time::Instant;
-use kvstore_net::{ConnectionId, ForeignOwner};
+use kvstore_net::{ConnectionId, UntrustedOwner};
 use kvstore_process::warning;
 use kvstore_protocol::client::users::AuthError;
 
@@ -126,8 +126,8 @@ fn is_admitted(replica: &Replica, visitor: &Visitor) -> bool {
 }
 
 /// Returns the Unix account of `visitor` if that limits it to the probes and the metrics.
-fn rejected_owner(replica: &Replica, visitor: &Visitor) -> Option<ForeignOwner> {
-    visitor.foreign_owner.filter(|_| replica.authorizer().is_open())
+fn rejected_owner(replica: &Replica, visitor: &Visitor) -> Option<UntrustedOwner> {
+    visitor.untrusted_owner.filter(|_| replica.authorizer().is_open())
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.

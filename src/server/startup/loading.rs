@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 
 use kvstore_core::time::{Clock, Instant};
 use kvstore_http::{MAX_HEAD_BYTES, Responder};
-use kvstore_net::{ForeignOwner, ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
+use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket, UntrustedOwner};
 use kvstore_process::{RateLimitedLog, warning};
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 use kvstore_wire::frame::{self, FrameKind};
@@ -102,9 +102,9 @@ struct Service {
 impl Service {
     /// Returns the owner of a caller that this node will not serve even once it has loaded. It
     /// must not get a response to a survey either.
-    fn rejected_owner(&self, socket: &TcpSocket) -> Option<ForeignOwner> {
+    fn rejected_owner(&self, socket: &TcpSocket) -> Option<UntrustedOwner> {
         let applies = self.role == ListenerRole::Peers && !self.encryption.rejects_plain();
-        socket.foreign_owner().filter(|_| applies)
+        socket.untrusted_owner().filter(|_| applies)
     }
 }
 
@@ -154,7 +154,7 @@ impl ResponderThread {
         for (listener, port) in &self.listeners {
             let Ok(socket) = port.accept() else { continue };
             if let Some(owner) = self.service.rejected_owner(&socket)
-                && owner != ForeignOwner::Closed
+                && owner != UntrustedOwner::Closed
             {
                 let line = warning!("rejected a connection: {}", owner.rejection(PEER_REMEDY));
                 self.log.warn_of_unauthenticated(now, line);

@@ -20,7 +20,7 @@ use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
 use crate::core::dispatcher::{
-    CallId, LockLoss, LockRequest, PAUSE_MAX, Standing, is_contender, is_foreign,
+    CallId, LockLoss, LockRequest, PAUSE_MAX, Standing, has_custom_key, is_contender,
 };
 use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
@@ -185,9 +185,9 @@ impl AsyncClient {
     }
 }
 
-/// Returns the oldest of `contenders`, unless it is foreign.
+/// Returns the oldest of `contenders`, unless it has a custom key.
 fn leader_of<'a>(contenders: impl Iterator<Item = &'a KeyValue>) -> Option<&'a KeyValue> {
-    contenders.min_by_key(|pair| pair.create_revision).filter(|oldest| !is_foreign(oldest))
+    contenders.min_by_key(|pair| pair.create_revision).filter(|oldest| !has_custom_key(oldest))
 }
 
 fn prefix_of(name: &[u8]) -> Result<Bytes> {
@@ -208,7 +208,7 @@ struct Queued {
 
 impl Queued {
     /// Waits until the contender's standing satisfies `is_wanted`, or returns `None` at `until`.
-    /// Reports each foreign contender that it finds ahead meanwhile.
+    /// Reports each custom contender that it finds ahead meanwhile.
     async fn wait(
         &self,
         until: time::Instant,
@@ -218,20 +218,21 @@ impl Queued {
         loop {
             let check = |state: &mut State| {
                 let contender = state.contender(self.id);
-                let foreign = contender.foreign().filter(|key| reported.as_ref() != Some(*key));
+                let custom_key =
+                    contender.custom_key().filter(|key| reported.as_ref() != Some(*key));
                 let standing = contender.standing();
-                (foreign.is_some() || is_wanted(standing))
-                    .then(|| (standing.clone(), foreign.cloned()))
+                (custom_key.is_some() || is_wanted(standing))
+                    .then(|| (standing.clone(), custom_key.cloned()))
             };
-            let (standing, foreign) =
+            let (standing, custom_key) =
                 self.client.shared().wait(&[self.id, self.renewal], until, check).await?;
-            if let Some((key, report)) = foreign.as_ref().zip(self.client.on_foreign_contender) {
+            if let Some((key, report)) = custom_key.as_ref().zip(self.client.on_custom_contender) {
                 report(key);
             }
             if is_wanted(&standing) {
                 return Some(standing);
             }
-            reported = foreign;
+            reported = custom_key;
         }
     }
 }

@@ -80,8 +80,8 @@ pub struct Options {
     pub user: Option<(String, Secret)>,
     /// The node in this process that has created these options.
     pub(crate) local_node: Option<LocalNode>,
-    /// See [`with_foreign_contender_report`](crate::unstable::with_foreign_contender_report).
-    pub(crate) on_foreign_contender: Option<fn(&[u8])>,
+    /// See [`with_custom_contender_report`](crate::unstable::with_custom_contender_report).
+    pub(crate) on_custom_contender: Option<fn(&[u8])>,
 }
 
 impl Options {
@@ -95,7 +95,7 @@ impl Options {
             tls: None,
             user: None,
             local_node: None,
-            on_foreign_contender: None,
+            on_custom_contender: None,
         }
     }
 
@@ -192,7 +192,7 @@ pub struct AsyncClient {
     consistency: Consistency,
     write_id: Option<WriteId>,
     error_callback: Option<Arc<ErrorCallback>>,
-    on_foreign_contender: Option<fn(&[u8])>,
+    on_custom_contender: Option<fn(&[u8])>,
 }
 
 /// The callback of [`AsyncClient::on_retryable_error`].
@@ -221,7 +221,7 @@ impl AsyncClient {
     }
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
-        let Options { endpoints, timeout, tls, user, local_node, on_foreign_contender } = options;
+        let Options { endpoints, timeout, tls, user, local_node, on_custom_contender } = options;
         let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
         if let Some((name, password)) = user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
@@ -235,7 +235,7 @@ impl AsyncClient {
             consistency,
             write_id: None,
             error_callback: None,
-            on_foreign_contender,
+            on_custom_contender,
         })
     }
 

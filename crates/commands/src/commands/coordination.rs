@@ -260,7 +260,7 @@ impl Runner<'_> {
 }
 
 /// Names a key that blocks `lock` or `elect`, although it does not look like a contender's.
-pub(super) fn note_foreign_contender(key: &[u8]) {
+pub(super) fn note_custom_contender(key: &[u8]) {
     print_error(format_args!(
         "kv_client: note: the key {} is ahead in the queue, because it has a lease. If it is not \
          meant to contend, choose another name for the lock or election",

@@ -204,10 +204,10 @@ impl FileDisk {
     /// - [`OpenError::Directory`] if `path` is not a directory or is not accessible.
     /// - [`OpenError::Read`] if the lock file is not accessible.
     /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
-    /// - [`OpenError::Foreign`] if another program's file has the name of the lock file.
+    /// - [`OpenError::NameClash`] if another program's file has the name of the lock file.
     pub fn open(path: &Path) -> OpenResult<Self> {
         let mut disk = Self::for_recovery(path)?;
-        super::foreign::check_lock(&mut disk)?;
+        super::name_clash::check_lock(&mut disk)?;
         disk.occupy()?;
         Ok(disk)
     }

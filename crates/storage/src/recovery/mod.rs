@@ -31,8 +31,8 @@ use self::entries::ReplayedEntries;
 use super::disk::{self, Disk, FileHandle};
 use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
-use super::foreign::is_own_snapshot;
 use super::loading::SLICE_BYTES;
+use super::name_clash::is_own_snapshot;
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
     HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes,
@@ -210,7 +210,7 @@ fn check_new(disk: &mut dyn Disk) -> OpenResult {
     }
     match names.iter().filter(|name| is_recycled_name(name)).max() {
         Some(name) => Err(damaged(disk, name, 0, "the rest of its log is missing")),
-        None => super::foreign::check_files(disk),
+        None => super::name_clash::check_files(disk),
     }
 }
 

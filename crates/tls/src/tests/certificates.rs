@@ -82,8 +82,11 @@ fn certificate_must_be_current_and_for_its_side_and_a_server_for_the_dialled_hos
         let pem = ca.issue_with("peer", &[HOST, "db2.example"], change);
         assert_verdicts(&verdicts(&ca, &ca.node(HOST), &pem), expected);
     }
-    let foreign = TestCa::new().issue("peer", &[HOST]);
-    assert_verdicts(&verdicts(&ca, &ca.node(HOST), &foreign), ["was signed by an untrusted CA"; 2]);
+    let of_other_ca = TestCa::new().issue("peer", &[HOST]);
+    assert_verdicts(
+        &verdicts(&ca, &ca.node(HOST), &of_other_ca),
+        ["was signed by an untrusted CA"; 2],
+    );
 }
 
 #[test]

@@ -289,9 +289,9 @@ impl EventLoop {
             Input::Opened(head)
                 if !head.method.is_public()
                     && let Some(connection) = connections.get(call.connection)
-                    && let Some(owner) = connection.stream.socket().foreign_owner() =>
+                    && let Some(owner) = connection.stream.socket().untrusted_owner() =>
             {
-                service.on_foreign_call(now, call, head, owner, connections);
+                service.on_untrusted_call(now, call, head, owner, connections);
             }
             input => service.on_input(now, call, input, connections),
         }

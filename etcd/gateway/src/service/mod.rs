@@ -9,7 +9,7 @@
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `callers`, with `verdicts` | finds out which user a caller is, for the shares of the limits |
-//! | `admission` | serves other Unix accounts only while authentication is on |
+//! | `untrusted_calls` | serves other Unix accounts only while authentication is on |
 //! | `load` | what the server needs to report the load for `kv_client top` |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, and the probes |
@@ -22,7 +22,6 @@
 //! Nothing here deals with a failover. The client of the cluster (`Driver`) retries every request
 //! until its deadline, and ensures that a write is applied at most once.
 
-mod admission;
 mod auth;
 mod callers;
 mod cluster;
@@ -45,6 +44,7 @@ mod publication;
 mod snapshot;
 mod succession;
 mod unary;
+mod untrusted_calls;
 mod verdicts;
 mod watch;
 
@@ -56,7 +56,7 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Credential, Error};
 use kvstore_core::types::account::Caller;
-use kvstore_net::{ForeignOwner, Readiness};
+use kvstore_net::{Readiness, UntrustedOwner};
 use kvstore_process::Exposition;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::client::WarningKind;
@@ -65,7 +65,6 @@ use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use self::admission::Admission;
 use self::callers::Callers;
 use self::cluster::Cluster;
 use self::compaction::Compaction;
@@ -79,6 +78,7 @@ use self::publication::Publication;
 use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;
+use self::untrusted_calls::UntrustedCalls;
 use self::watch::Watches;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
@@ -172,7 +172,7 @@ impl Sibling {
             locks: Locks::new(&config.limits, leaving),
             snapshots: Snapshots::new(&config.limits),
             limit_log: LimitLog::default(),
-            admission: Admission::default(),
+            untrusted_calls: UntrustedCalls::default(),
             callers: Callers::new(&config.limits),
             health: Health::default(),
             publication: member.map(Publication::new).transpose()?,
@@ -214,7 +214,7 @@ pub struct Service {
     /// The source of the random seeds for new `Driver`s.
     rng: StdRng,
     cluster: Cluster,
-    admission: Admission,
+    untrusted_calls: UntrustedCalls,
     callers: Callers,
     health: Health,
     basic: BasicCalls,
@@ -282,20 +282,25 @@ impl Service {
 
     /// Replaces [`Input::Opened`] for a call that is served only while authentication is on,
     /// because it comes from another Unix account.
-    pub fn on_foreign_call(
+    pub fn on_untrusted_call(
         &mut self,
         now: Instant,
         call: CallKey,
         head: CallHead,
-        owner: ForeignOwner,
+        owner: UntrustedOwner,
         out: &mut dyn Output,
     ) {
-        self.admission.hold(call, head, owner, &mut Turn { now, cluster: &mut self.cluster, out });
+        self.untrusted_calls.hold(
+            call,
+            head,
+            owner,
+            &mut Turn { now, cluster: &mut self.cluster, out },
+        );
     }
 
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
     pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
-        let Some(input) = self.admission.intercept(call, input) else { return };
+        let Some(input) = self.untrusted_calls.intercept(call, input) else { return };
         if let Input::Opened(CallHead { method, .. }) = input {
             if (method.is_streaming() || method.is_waiter()) && self.is_shutting_down {
                 return out.finish(call, Err(Status::STOPPED));
@@ -337,16 +342,16 @@ impl Service {
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
     /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
-        self.admission.prune(now, |call| {
+        self.untrusted_calls.prune(now, |call| {
             self.basic.watches.contains(call)
                 || self.basic.unary.contains(call)
                 || self.keep_alives.contains(call)
                 || self.locks.contains(call)
                 || self.snapshots.contains(call)
         });
-        self.admission.ask(&mut Turn { now, cluster: &mut self.cluster, out });
-        let mut due = self.advance(now, out).min(self.admission.due().max(now));
-        for (call, input) in std::mem::take(&mut self.admission.released) {
+        self.untrusted_calls.ask(&mut Turn { now, cluster: &mut self.cluster, out });
+        let mut due = self.advance(now, out).min(self.untrusted_calls.due().max(now));
+        for (call, input) in std::mem::take(&mut self.untrusted_calls.released) {
             self.on_input(now, call, input, out);
             due = now;
         }
@@ -421,7 +426,7 @@ impl Service {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         while let Some((id, result)) = turn.cluster.next_finished() {
             if self.callers.on_finished(now, id, &result, turn.cluster)
-                || self.admission.on_finished(id, &result, turn)
+                || self.untrusted_calls.on_finished(id, &result, turn)
             {
                 continue;
             }
@@ -462,7 +467,7 @@ impl Service {
         self.locks.advance(&mut self.basic, turn);
         self.basic.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
-        std::mem::take(&mut self.admission).end(&convert::CLUSTER_REPLACED, out);
+        std::mem::take(&mut self.untrusted_calls).end(&convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let Self { config, registration, generation, rng, .. } = self;
         let drivers = connect(config, registration, *generation, Some(&successor), rng)

@@ -29,7 +29,7 @@ use crate::server::peers::identity::{
     ClusterView, LocalIdentity, MembershipView, ReplacementAdvice,
 };
 use crate::server::peers::links::LinkTable;
-use crate::server::peers::trust::{CloneCheck, Rivals, hello_checks};
+use crate::server::peers::trust::{CloneCheck, RivalClusters, hello_checks};
 
 /// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
@@ -58,7 +58,7 @@ pub struct Peers {
     /// The check for whether this node runs on a clone of another node's data directory.
     clone_check: CloneCheck,
     /// The evidence of another cluster, or of a later state of this one.
-    rivals: Rivals,
+    rivals: RivalClusters,
     /// See [`Peers::keep_leading_despite_rollback`].
     leads_despite_rollback: bool,
     /// See [`Peers::set_history_has_split`].
@@ -97,7 +97,7 @@ impl Peers {
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::Clear,
             stays_alone: false,
-            rivals: Rivals::default(),
+            rivals: RivalClusters::default(),
             leads_despite_rollback: false,
             has_history_split: false,
             hearsay: None,
@@ -514,8 +514,9 @@ impl Peers {
         if let Some(ours) = self.view.membership.join_record {
             for hello in self.links.hellos() {
                 let node = hello.member();
-                let is_foreign = hello.cluster.is_some_and(|cluster| cluster != ours.cluster);
-                assert!(!is_foreign, "node {node} is verified, but is in another cluster");
+                let is_in_other_cluster =
+                    hello.cluster.is_some_and(|cluster| cluster != ours.cluster);
+                assert!(!is_in_other_cluster, "node {node} is verified, but is in another cluster");
                 let key = self.view.membership.current_record(node).and_then(|record| record.key);
                 assert!(key.is_none() || hello.key == key, "node {node} has not proven its key");
             }

@@ -16,4 +16,4 @@ mod rivals;
 
 pub(super) use self::clone_check::CloneCheck;
 pub(super) use self::moved_members::AlternateAddresses;
-pub(super) use self::rivals::Rivals;
+pub(super) use self::rivals::RivalClusters;

@@ -14,12 +14,12 @@ const MEMORY: Duration = Duration::from_secs(3);
 
 /// The latest evidence of each kind, with the time at which it expires and its description.
 #[derive(Debug, Default)]
-pub(crate) struct Rivals {
+pub(crate) struct RivalClusters {
     other_cluster: Option<(Instant, String)>,
     later_member: Option<(Instant, String)>,
 }
 
-impl Rivals {
+impl RivalClusters {
     /// Examines the first hello on a connection, whether or not it is accepted.
     pub(crate) fn on_hello(&mut self, now: Instant, view: &ClusterView, hello: &PeerHello) {
         let (Some(ours), Some(theirs)) = (view.membership.join_record, hello.cluster) else {

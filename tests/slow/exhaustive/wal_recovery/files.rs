@@ -203,7 +203,7 @@ fn new_directory_with_a_foreign_file_of_a_reserved_name_is_rejected_and_unchange
         std::fs::write(&file, content).unwrap();
         std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
         let error = start(directory.path()).unwrap_err();
-        assert_matches!(&error, OpenError::Foreign { path } if Path::new(path) == file,
+        assert_matches!(&error, OpenError::NameClash { path } if Path::new(path) == file,
             "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "{name}");
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o644, "{name}");

@@ -39,7 +39,7 @@ pub(crate) fn is_contender(prefix: &[u8], pair: &KeyValue) -> bool {
 /// Returns `NAME` if `key` is `NAME/<lease in hex>`. Our client pads the lease id with zeros, while
 /// etcd's Go client omits them and writes a minus sign for a negative id.
 ///
-/// A contender with any other key is *foreign*. It blocks the lock, because a program may name its
+/// A contender with any other key is *custom*. It blocks the lock, because a program may name its
 /// contender by host. But it does not count as a leader, because it may just register a service.
 #[must_use]
 pub fn lock_name(key: &[u8], lease: LeaseId) -> Option<&[u8]> {
@@ -48,8 +48,8 @@ pub fn lock_name(key: &[u8], lease: LeaseId) -> Option<&[u8]> {
     (id == lease.0.into() || id == lease.0.cast_unsigned().into()).then(|| &key[..slash])
 }
 
-/// Returns whether the contender `pair` is [foreign](lock_name).
-pub(crate) fn is_foreign(pair: &KeyValue) -> bool {
+/// Returns whether the contender `pair` is [custom](lock_name).
+pub(crate) fn has_custom_key(pair: &KeyValue) -> bool {
     lock_name(&pair.key, pair.lease).is_none()
 }
 
@@ -113,7 +113,7 @@ impl LockRequest {
             predecessor_watch: WatchId(predecessor_watch.0),
             ahead: None,
             has_other_keys: false,
-            foreign: None,
+            custom_key: None,
             standing: Standing::Joining,
         };
         contender.on_position(dispatcher, &reply.value, reply.revision)?;
@@ -204,7 +204,7 @@ pub struct Contender {
     /// follow the whole queue, because such keys may be large and busy. Nor does it sort the queue,
     /// because they may be more than one request can examine.
     has_other_keys: bool,
-    foreign: Option<Bytes>,
+    custom_key: Option<Bytes>,
     standing: Standing,
 }
 
@@ -233,9 +233,9 @@ impl Contender {
         &self.standing
     }
 
-    /// Returns the key of a [foreign](lock_name) contender that the last read has found ahead.
-    pub(crate) fn foreign(&self) -> Option<&Bytes> {
-        self.foreign.as_ref()
+    /// Returns the key of a [custom](lock_name) contender that the last read has found ahead.
+    pub(crate) fn custom_key(&self) -> Option<&Bytes> {
+        self.custom_key.as_ref()
     }
 
     /// Returns the id of the call whose result must be passed to [`follow`](Self::follow).
@@ -441,7 +441,8 @@ impl Contender {
         self.has_other_keys |= page.pairs.iter().any(|pair| !is_contender(&queue.start, pair));
         let mut older = Vec::from_iter(page.pairs.iter().filter(|pair| self.is_behind(pair)));
         older.sort_by_key(|pair| pair.create_revision);
-        self.foreign = older.iter().find(|pair| is_foreign(pair)).map(|pair| pair.key.clone());
+        self.custom_key =
+            older.iter().find(|pair| has_custom_key(pair)).map(|pair| pair.key.clone());
         let awaited = match older[..] {
             [] if page.more => return,
             [] => {

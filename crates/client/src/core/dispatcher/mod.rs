@@ -126,7 +126,7 @@ pub use self::call::CallId;
 use self::call::{Call, Pending};
 use self::calls::Calls;
 pub use self::locks::{Contender, LockLoss, LockRequest, Standing, lock_name};
-pub(crate) use self::locks::{is_contender, is_foreign};
+pub(crate) use self::locks::{has_custom_key, is_contender};
 use self::login::Login;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};

@@ -22,8 +22,8 @@ fn after_losing_a(endpoints: &[usize]) -> Script {
 }
 
 /// Runs the dispatcher for `millis`, and returns the errors of the calls that ended. The nodes in
-/// `foreign` are in cluster 2, and the others are down.
-fn run(script: &mut Script, foreign: &[usize], millis: u64) -> Vec<Error> {
+/// `in_other_cluster` are in cluster 2, and the others are down.
+fn run(script: &mut Script, in_other_cluster: &[usize], millis: u64) -> Vec<Error> {
     let end = script.now + Duration::from_millis(millis);
     let mut errors = Vec::new();
     while script.now < end {
@@ -31,7 +31,11 @@ fn run(script: &mut Script, foreign: &[usize], millis: u64) -> Vec<Error> {
             Action::Dial { link, address } => {
                 let node = NAMES.iter().position(|name| *name == address).unwrap();
                 script.links[node] = link;
-                if foreign.contains(&node) { script.server_hello(node) } else { script.lost(node) }
+                if in_other_cluster.contains(&node) {
+                    script.server_hello(node)
+                } else {
+                    script.lost(node)
+                }
             }
             Action::Send { request, .. } => panic!("sent to another cluster: {request:?}"),
             Action::Close { .. } => {}
@@ -52,15 +56,15 @@ fn watch_ends_only_if_another_cluster_has_all_endpoints_or_a_majority() {
         (&[A], &[B], false),
         (&[A], &[], false),
     ];
-    for (endpoints, foreign, is_replaced) in cases {
+    for (endpoints, in_other_cluster, is_replaced) in cases {
         let mut script = after_losing_a(endpoints);
         let watch = script.dispatcher.watch(KeyRange::prefix(""), WatchOptions::default(), None);
-        assert!(run(&mut script, foreign, DELAY_MS - 1).is_empty());
-        run(&mut script, foreign, 4 * DELAY_MS);
+        assert!(run(&mut script, in_other_cluster, DELAY_MS - 1).is_empty());
+        run(&mut script, in_other_cluster, 4 * DELAY_MS);
         match script.dispatcher.watches.take_changes(watch) {
             Err(Error::ClusterReplaced { .. }) if is_replaced => {}
             Ok(None) if !is_replaced => {}
-            other => panic!("{endpoints:?}, {foreign:?}: {other:?}"),
+            other => panic!("{endpoints:?}, {in_other_cluster:?}: {other:?}"),
         }
     }
 }
@@ -79,8 +83,8 @@ fn only_a_write_that_was_never_sent_fails_definitely() {
 #[test]
 fn delay_starts_again_after_the_other_cluster_has_gone() {
     let mut script = after_losing_a(&[A]);
-    for foreign in [[A].as_slice(), &[], &[A]] {
-        assert!(run(&mut script, foreign, DELAY_MS - 1).is_empty());
+    for in_other_cluster in [[A].as_slice(), &[], &[A]] {
+        assert!(run(&mut script, in_other_cluster, DELAY_MS - 1).is_empty());
     }
 }
 

@@ -22,7 +22,7 @@ const MAX_PID_BYTES: usize = 10;
 pub(super) fn check_files(disk: &mut dyn Disk) -> OpenResult {
     check_lock(disk)?;
     for name in list(disk)? {
-        let is_foreign = match name.as_str() {
+        let is_clash = match name.as_str() {
             UNFINISHED_RESTORE => false,
             UNFINISHED_SEGMENT if has_size_of_first_segment(disk, &name)? => false,
             UNFINISHED_SEGMENT | SPARE => {
@@ -32,8 +32,8 @@ pub(super) fn check_files(disk: &mut dyn Disk) -> OpenResult {
             }
             name => is_node_file_name(name),
         };
-        if is_foreign {
-            return Err(OpenError::Foreign { path: disk.path_of(&name) });
+        if is_clash {
+            return Err(OpenError::NameClash { path: disk.path_of(&name) });
         }
     }
     Ok(())
@@ -48,7 +48,7 @@ pub(super) fn check_lock(disk: &mut dyn Disk) -> OpenResult {
     }
     let text = first_page(disk, LOCK)?;
     if text.len() > MAX_PID_BYTES || !text.iter().all(|byte| matches!(byte, 0 | b'0'..=b'9')) {
-        return Err(OpenError::Foreign { path: disk.path_of(LOCK) });
+        return Err(OpenError::NameClash { path: disk.path_of(LOCK) });
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{CallResult, Completion, Instant, Proof, ResponseBody};
 use kvstore_client::{Error, StoreError};
 use kvstore_core::queue::Queue;
-use kvstore_net::ForeignOwner;
+use kvstore_net::UntrustedOwner;
 use kvstore_protocol::client::users::UserReport;
 
 use super::callers::ask_for_user;
@@ -29,7 +29,7 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 /// A call that waits for the nodes to confirm its user.
 struct Waiting {
     head: CallHead,
-    owner: ForeignOwner,
+    owner: UntrustedOwner,
     deadline: Instant,
     /// The inputs that the transport had already taken when the call was paused.
     inputs: Vec<Input>,
@@ -39,13 +39,13 @@ struct Waiting {
 ///
 /// Invariant: every call in `queue` is in `waiting`.
 #[derive(Default)]
-pub(super) struct Admission {
+pub(super) struct UntrustedCalls {
     waiting: BTreeMap<CallKey, Waiting>,
     /// The waiting calls for which the nodes have not been asked yet.
     queue: Queue<CallKey>,
     questions: BTreeMap<RequestId, CallKey>,
     /// The calls that were admitted, and may still be open.
-    admitted: BTreeMap<CallKey, (Proof, ForeignOwner)>,
+    admitted: BTreeMap<CallKey, (Proof, UntrustedOwner)>,
     /// The request in flight that checks whether authentication is still on.
     recheck: Option<RequestId>,
     recheck_at: Instant,
@@ -53,13 +53,13 @@ pub(super) struct Admission {
     pub(super) released: Vec<(CallKey, Input)>,
 }
 
-impl Admission {
+impl UntrustedCalls {
     /// Makes a new call wait.
     pub(super) fn hold(
         &mut self,
         call: CallKey,
         head: CallHead,
-        owner: ForeignOwner,
+        owner: UntrustedOwner,
         turn: &mut Turn,
     ) {
         let deadline = head.deadline.unwrap_or(Instant::MAX).min(turn.now + DEFAULT_TIMEOUT);
@@ -176,7 +176,7 @@ impl Admission {
     }
 }
 
-fn rejection(owner: ForeignOwner) -> Status {
+fn rejection(owner: UntrustedOwner) -> Status {
     let remedy = "turn authentication on, or start the server with --insecure";
     Status::new(Code::PERMISSION_DENIED, format!("kvstore: {}", owner.rejection(remedy)))
 }
