@@ -10,6 +10,11 @@ use crate::restore::SourceError;
 use crate::server::config::{ConfigError, Timing};
 use crate::server::{RunError, StartError};
 
+/// The remedy for a node that would bootstrap alone. It names the list too, because a node on a free
+/// port needs a fixed address.
+pub(super) const JOIN_ADVICE: &str =
+    "Restart it with all members in `with_members`, and keep `with_join` set from now on";
+
 /// Returns the message of `error`, with the calls that can fix it.
 pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::address;
 
-use super::advice::describe_config;
+use super::advice::{JOIN_ADVICE, describe_config};
 use super::error::{NodeError, NodeErrorKind};
 use crate::replica::UserOptions;
 use crate::server::config::{ConfigError, DEFAULT_HOST, NodeTls, ServerConfig, Tenancy, Timing};
@@ -104,8 +104,8 @@ impl NodeOptions {
     }
 
     /// Never bootstraps a new cluster, even if the directory is empty. A node that is
-    /// [added](crate::client::MemberChange::add) or replaced needs it. Set it on every node once the
-    /// cluster exists.
+    /// [added](crate::client::MemberChange::add) or replaced needs it, and so does a node that lists
+    /// only itself, before its cluster can grow. Set it on every node once the cluster exists.
     #[must_use]
     pub fn with_join(self) -> Self {
         Self { join: true, ..self }
@@ -223,6 +223,8 @@ impl NodeOptions {
             advertise: advertise.unwrap_or_else(|| listen.clone()),
             takes_free_port,
             join: self.join,
+            // A test cluster sets `join` itself at every later start.
+            join_advice: self.new_cluster.is_none().then_some(JOIN_ADVICE),
             timing: self.timing,
             users,
             tenancy: Tenancy::Embedded { max_connections },

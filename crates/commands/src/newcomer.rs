@@ -74,21 +74,12 @@ impl Newcomer {
             ));
         }
         let port = address.rsplit_once(':').map_or("PORT", |(_, port)| port);
-        let others = Vec::from_iter(members.iter().filter(|member| member.id != id));
-        let alone = match others[..] {
-            [only] => format!(
-                "\nIf you started node {} by hand, add --join to its command line, and the new \
-                 address to its --peers. Otherwise it may bootstrap a second cluster if it starts \
-                 with an empty directory",
-                only.id
-            ),
-            _ => String::new(),
-        };
-        let peers = peers(others.iter().map(|member| (&*member.address, member.lag.is_some())));
+        let others = members.iter().filter(|member| member.id != id);
+        let peers = peers(others.map(|member| (&*member.address, member.lag.is_some())));
         Some(format!(
             "{general}\nIf you start nodes by hand, run this on its machine. Add an empty \
              --data-dir, and --host, --advertise and the certificates as needed:\n    kvstore --id {id} --port {port} \
-             --peers {peers} --join{alone}"
+             --peers {peers} --join"
         ))
     }
 }

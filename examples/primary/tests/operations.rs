@@ -97,6 +97,12 @@ fn service_grows_with_tls_replaces_a_copy_and_recovers_from_the_loss_of_a_majori
     site.wait_for_page(1, "/health", "200 OK");
     site.wait_for_page(1, "/metrics", "\nkvstore_has_leader 1\n");
 
+    let refused = site.command(&format!("add {at} 2 {}", site.address(2))).output()?;
+    assert!(String::from_utf8(refused.stderr)?.contains("with_join"));
+    drop(first);
+    let first = site.start(1, 3)?;
+    site.wait_for_page(1, "/health", "200 OK");
+
     let [second, third] = [site.start(2, 3)?, site.start(3, 3)?];
     site.wait_for_page(2, "/health", "add it to the cluster");
     for id in [2, 3] {

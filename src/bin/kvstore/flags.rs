@@ -49,7 +49,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "LIST", help_heading = "Cluster")]
     pub(crate) peers: Option<String>,
     /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node
-    /// once the cluster exists.
+    /// once the cluster exists. A node without --peers needs it before you add members.
     #[arg(long, help_heading = "Cluster")]
     pub(crate) join: bool,
     /// The address to listen on.
@@ -162,6 +162,7 @@ impl Flags {
             advertise: self.advertise.map_or(Ok(listen.clone()), advertise)?,
             replacement_advice,
             join: self.join,
+            join_advice: Some("Restart it with --join, and keep that flag"),
             timing: timing(self.heartbeat_ms, &self.election_ms)?,
             snapshot_log_bytes: snapshot_log_kib << 10,
             http: self.http.map(|address| http_address(&address, &listen)).transpose()?,

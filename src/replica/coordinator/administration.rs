@@ -26,6 +26,13 @@ impl Replica {
         self.membership.reconfiguration.has_tls = true;
     }
 
+    /// Notes that this node would bootstrap alone if its data directory were empty. It then adds no
+    /// member while it is the only voter, and warns if it has other members. Both messages end with
+    /// `advice`.
+    pub fn note_lone_bootstrap(&mut self, advice: &'static str) {
+        self.membership.reconfiguration.join_advice = Some(advice);
+    }
+
     /// Executes a request that administers the cluster, for `Replica::execute`.
     pub(super) fn administer(
         &mut self,

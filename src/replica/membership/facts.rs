@@ -27,6 +27,8 @@ pub(crate) struct ClusterFacts {
     /// Whether a node may join only at an address that the operator has named. A new member receives
     /// all data, so an invitation for any process would bypass authentication and TLS.
     pub(super) needs_addresses: bool,
+    /// The operator's remedy if this node would bootstrap alone on an empty data directory.
+    pub(super) join_advice: Option<&'static str>,
     /// The inputs for deciding whether to raise the cluster version.
     pub(super) upgrade: Upgrade,
     /// The names for messages. No decision depends on them.

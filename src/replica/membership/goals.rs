@@ -54,6 +54,14 @@ pub(super) fn plan(
         {
             return Err(address_is_taken(facts, other, address));
         }
+        MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. }
+            if now.record(*id).is_none()
+                && now.voters().count() == 1
+                && let Some(advice) = facts.join_advice =>
+        {
+            let risk = second_cluster_risk(&facts.label(facts.local.id), advice);
+            return Err(format!("the cluster cannot grow yet: {risk}"));
+        }
         MemberChange::Add { id, .. }
             if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
         {
@@ -148,6 +156,14 @@ fn invite_at(
         }
         _ => Ok(planned),
     }
+}
+
+/// Describes the danger of a `node` that would bootstrap alone, and ends with the program's `advice`.
+pub(crate) fn second_cluster_risk(node: &str, advice: &str) -> String {
+    format!(
+        "node {node} lists no other member, so it could form a second cluster if it started with an \
+         empty data directory. {advice}"
+    )
 }
 
 fn address_is_missing(facts: &ClusterFacts, id: NodeId) -> String {

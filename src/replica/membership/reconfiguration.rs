@@ -47,6 +47,8 @@ pub(crate) struct Reconfiguration {
     join_requests: LiteMap<NodeId, (JoinRequest, Instant)>,
     /// Whether this node uses TLS.
     pub(crate) has_tls: bool,
+    /// The operator's remedy if this node would bootstrap alone on an empty data directory.
+    pub(crate) join_advice: Option<&'static str>,
     /// Whether authentication was on, or about to be turned on, at the latest step.
     pub(super) has_authentication: bool,
     /// The public keys that members have proven to hold, but that the configuration lacked when
@@ -74,6 +76,7 @@ impl Reconfiguration {
             upgrade_after,
             join_requests: LiteMap::new(),
             has_tls: false,
+            join_advice: None,
             has_authentication: false,
             unrecorded_keys: None,
             renewal: None,
@@ -333,6 +336,7 @@ impl Reconfiguration {
             too_small,
             join_requests,
             needs_addresses: self.has_tls || self.has_authentication,
+            join_advice: self.join_advice,
             upgrade,
             names,
         }

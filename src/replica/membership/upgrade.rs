@@ -142,6 +142,7 @@ mod tests {
             too_small: LiteMap::new(),
             join_requests,
             needs_addresses: false,
+            join_advice: None,
             upgrade,
             names: Default::default(),
         }

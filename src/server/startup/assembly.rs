@@ -123,6 +123,9 @@ fn create_node(
     if ports.encryption.credential().is_some() {
         replica.note_tls();
     }
+    if let Some(advice) = config.join_advice.filter(|_| !config.join && config.peers.is_empty()) {
+        replica.note_lone_bootstrap(advice);
+    }
     check_key(config, &replica, &key)?;
     check_lone_node(config, &replica)?;
     responder.release_listeners();

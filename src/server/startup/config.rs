@@ -106,6 +106,10 @@ pub struct ServerConfig {
     /// The first listed peer that contradicts this node, and so is not in `peers`. See
     /// [`Self::peer_conflict`].
     pub conflicting_peer: Option<PeerEntry>,
+    /// The sentence that tells the operator how to set [`Self::join`]. A node with neither that nor
+    /// peers then refuses to grow a cluster of one. It is `None` if the program has its own means
+    /// against a second cluster.
+    pub join_advice: Option<&'static str>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
     /// The heartbeat interval and election timeouts.
@@ -238,6 +242,7 @@ impl ServerConfig {
             peers: Vec::new(),
             join: false,
             conflicting_peer: None,
+            join_advice: None,
             data_dir,
             timing: Timing::default(),
             snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,

@@ -18,6 +18,7 @@ use rustix::process::Signal;
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 use crate::inspect::inspect;
+use crate::second_cluster::restart_with_join;
 
 /// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other
 /// nodes list only node 1 as a peer.
@@ -39,6 +40,10 @@ fn bootstrapped_with(initial_members: usize, places: usize, options: &[&str]) ->
         cluster.start(node)?;
     }
     ensure!(cluster.wait_until_whole()? == 0);
+    if initial_members == 1 {
+        restart_with_join(&mut cluster, 0)?;
+        cluster.wait_until_whole()?;
+    }
     Ok(cluster)
 }
 
@@ -248,10 +253,7 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
     cluster.start(1)?;
     cluster.start(2)?;
     let advice = change(&cluster, 0, "add 2")?.text().to_owned();
-    let start = format!(
-        "kvstore --id 2 --port PORT --peers {} --join\nIf you started node 1 by hand",
-        cluster.endpoint(0)
-    );
+    let start = format!("kvstore --id 2 --port PORT --peers {} --join", cluster.endpoint(0));
     ensure!(advice.contains(&start), "{advice}");
     change(&cluster, 0, &format!("add 3 --address {} --wait", cluster.endpoint(2)))?;
     eventually("three voters", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 2, 3]))?;

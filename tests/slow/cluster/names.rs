@@ -314,6 +314,11 @@ fn emptied_first_node_at_a_new_address_does_not_bootstrap_beside_its_cluster() -
         hosts.set(&format!("db{}", node + 1), &[&format!("127.0.5.{}", node + 1)])?;
         hosts.start(&mut cluster, node)?;
     }
+    // The first node needs `--join` to grow. Its later starts lack the flag.
+    ensure!(hosts.ask(&cluster, 0, "put key value")?.status == 0);
+    kill(&mut cluster, 0)?;
+    let joining = hosts.shown_to(cluster.command(0).arg("--join"));
+    cluster.start_as(0, joining)?;
     for words in ["member add 2 --wait", "member add 3 --wait", "transfer 2"] {
         let ended = hosts.ask(&cluster, 0, words)?;
         ensure!(ended.status == 0, "{words}: {ended:?}");

@@ -14,7 +14,7 @@ use kvstore_testkit::setup::{
 use rustix::process::Signal;
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The
-/// first nodes list only each other in `--peers`.
+/// first nodes list only each other in `--peers`, and their later starts lack `--join`.
 fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), nodes, |node, ports| {
         let join = if node < initial { &[][..] } else { &["--join"] };
@@ -24,6 +24,9 @@ fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
         cluster.start(node)?;
     }
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    if initial == 1 {
+        restart_with_join(&mut cluster, 0)?;
+    }
     for id in initial + 1..=nodes {
         let added = kv(&cluster, 0, &format!("member add {id} --wait"))?;
         ensure!(added.status == 0, "{added:?}");
@@ -39,6 +42,18 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
+/// Starts a node with `--join`, which a cluster's only node needs before the cluster can grow.
+pub(crate) fn start_with_join(cluster: &mut Cluster, node: usize) -> Result<()> {
+    let mut command = cluster.command(node);
+    command.arg("--join");
+    cluster.start_as(node, command)
+}
+
+pub(crate) fn restart_with_join(cluster: &mut Cluster, node: usize) -> Result<()> {
+    kill(cluster, node)?;
+    start_with_join(cluster, node)
+}
+
 /// Kills a node and moves its directory aside, as if its disk were not mounted.
 fn unmount(cluster: &mut Cluster, node: usize) -> Result<()> {
     kill(cluster, node)?;
@@ -52,6 +67,46 @@ fn check_waits(cluster: &mut Cluster, node: usize, since: Instant, reason: &str)
     let line = cluster.wait_for_line(node, since, is_outcome)?;
     ensure!(line.text.contains(reason), "{}", line.text);
     ensure!(cluster.status(node)?.cluster.is_err());
+    Ok(())
+}
+
+#[test]
+fn lone_node_grows_only_with_join_and_then_forms_no_second_cluster() -> Result<()> {
+    const ADVICE: &str = "empty data directory. Restart it with --join";
+    let mut cluster = Cluster::new(program(), 2, |node, ports| {
+        with_options(list_of_others(node, &ports[..1]), &CALM)
+    })?;
+    let warns = |cluster: &Cluster| anyhow::Ok(kv(cluster, 0, "status")?.text().contains(ADVICE));
+    cluster.start(0)?;
+    ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    let refused = kv(&cluster, 0, "member add 2")?;
+    ensure!(refused.status == 4 && refused.stderr.contains(ADVICE), "{refused:?}");
+    ensure!(!warns(&cluster)?, "a cluster of one is in no danger");
+
+    restart_with_join(&mut cluster, 0)?;
+    start_with_join(&mut cluster, 1)?;
+    ensure!(kv(&cluster, 0, "member add 2 --wait")?.status == 0);
+    ensure!(!warns(&cluster)?);
+
+    // An earlier release has let clusters grow without the flag.
+    kill(&mut cluster, 0)?;
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    ensure!(warns(&cluster)?);
+
+    // The first node boots first, without its disk.
+    kill(&mut cluster, 1)?;
+    unmount(&mut cluster, 0)?;
+    let since = Instant::now();
+    start_with_join(&mut cluster, 0)?;
+    check_waits(&mut cluster, 0, since, "was started to join an existing cluster")?;
+    kill(&mut cluster, 0)?;
+    fs::remove_dir_all(cluster.data(0))?;
+    fs::rename(cluster.data(0).with_extension("aside"), cluster.data(0))?;
+    start_with_join(&mut cluster, 0)?;
+    cluster.start(1)?;
+    cluster.wait_until_whole()?;
+    ensure!(kv(&cluster, 1, "get key")?.text() == "value\n" && !warns(&cluster)?);
     Ok(())
 }
 

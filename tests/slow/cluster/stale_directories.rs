@@ -16,6 +16,7 @@ use kvstore_testkit::setup::{
 use rustix::process::Signal;
 
 use crate::members::wait_until_durable;
+use crate::second_cluster::{restart_with_join, start_with_join};
 
 /// The heartbeat interval of [`CALM`].
 const HEARTBEAT: Duration = Duration::from_millis(200);
@@ -238,7 +239,7 @@ fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<
     let old = cluster.directory().join("old");
     copy(&cluster.data(0), &old)?;
     for node in 0..3 {
-        cluster.start(node)?;
+        start_with_join(&mut cluster, node)?;
     }
     for words in ["member add 2 --wait", "member add 3 --wait"] {
         ensure!(kv(&cluster, 0, words)?.status == 0);
@@ -325,6 +326,7 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
         };
         cluster.start(0)?;
         succeed(&cluster, "put key old")?;
+        restart_with_join(&mut cluster, 0)?;
         cluster.start(1)?;
         succeed(&cluster, "member add 2 --read-only --wait")?;
         kill(&mut cluster, 0)?;

@@ -17,6 +17,7 @@ use kvstore_wire::frame::{self, FrameKind};
 use kvstore_wire::{MAX_HELLO_BYTES, Reader};
 
 use crate::raw::frame;
+use crate::second_cluster::start_with_join;
 use crate::stale_directories::{copy, exchange, kill};
 use crate::tls::Secured;
 
@@ -32,7 +33,7 @@ fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Res
     let old = cluster.directory().join("old");
     copy(&cluster.data(0), &old)?;
     for node in 0..3 {
-        cluster.start(node)?;
+        start_with_join(&mut cluster, node)?;
     }
     for words in ["member add 2 --wait", "member add 3 --wait", "put key acknowledged"] {
         ensure!(kv(&cluster, 0, words)?.status == 0);

@@ -342,7 +342,7 @@ fn closed_with_tls(names_users: bool) -> Result<(Cluster, TempDir)> {
     let mut options = listen_options(files.path(), "node-1");
     options.retain(|option| names_users || option != "--client-cert-auth");
     let mut command = cluster.command(0);
-    command.args(options);
+    command.args(options).arg("--join");
     cluster.start_as(0, command)?;
     Ok((cluster, files))
 }

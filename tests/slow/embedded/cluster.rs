@@ -41,7 +41,9 @@ fn lone_node_needs_a_fixed_address_to_grow_and_reports_its_removal() -> Result<(
     let lone = NodeOptions::new(cluster.data(0));
     let first = EmbeddedNode::start(lone.clone())?;
     first.client()?.put("key", "value")?;
-    ensure!(kv(&first, "member add 2")?.status == 0);
+    let refused = kv(&first, "member add 2")?;
+    let names_both = ["`with_members`", "`with_join`"].iter().all(|it| refused.stderr.contains(it));
+    ensure!(refused.status == 4 && names_both, "{refused:?}");
     let mut joiner = std::process::Command::new(kvstore_testkit::setup::program());
     joiner.args(["--id", "2", "--join", "--peers", first.address()]);
     joiner.args(["--port", &cluster.port(1).to_string(), "--data-dir"]).arg(cluster.data(1));
@@ -50,6 +52,10 @@ fn lone_node_needs_a_fixed_address_to_grow_and_reports_its_removal() -> Result<(
     cluster.wait_for_line(1, since, |line| line.contains("restart it with a fixed address"))?;
     cluster.signal(1, rustix::process::Signal::KILL)?;
     cluster.wait_for_exit(1)?;
+    drop(first);
+    let first = EmbeddedNode::start(options(&cluster, 0, 2).with_join())?;
+    first.wait_until_serving(TIMEOUT)?;
+    ensure!(kv(&first, "member add 2")?.status == 0);
     // The invitation alone must not keep the node from starting as before.
     drop(first);
     EmbeddedNode::start(lone.clone())?.shutdown()?;
@@ -59,6 +65,7 @@ fn lone_node_needs_a_fixed_address_to_grow_and_reports_its_removal() -> Result<(
     second.wait_until_serving(TIMEOUT)?;
     assert_eq!(second.client()?.get_text("key")?.value.as_deref(), Some("value"));
     assert_eq!(first.client()?.members()?.value.members.len(), 2);
+    ensure!(kv(&first, "status")?.text().contains("`with_join`"), "it lists only itself again");
     drop(first);
     let error = failed_start(lone, NodeErrorKind::InvalidOptions);
     assert!(error.to_string().contains("needs a fixed address"), "{error}");

@@ -356,6 +356,8 @@ fn certificate_does_not_let_another_account_use_an_invitation() -> Result<()> {
     let client = format!("--port 19001 {}", dial_options(&certificates, "root").join(" "));
     let node = machine.start(OWNER, &format!("{NODE} {}", tls("node-1")), "listening")?;
     machine.kv_client(OTHER, &format!("{client} put colour blue"))?;
+    drop(node);
+    let node = machine.start(OWNER, &format!("{NODE} --join {}", tls("node-1")), "listening")?;
     let _add = machine
         .spawn(OWNER, &format!("./kv_client {client} member add 2 --address 127.0.0.1:19002"))?;
     let join = |uid| {

@@ -48,6 +48,7 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         too_small: LiteMap::new(),
         join_requests: LiteMap::new(),
         needs_addresses: false,
+        join_advice: None,
         upgrade,
         names: Arc::default(),
     }

@@ -92,3 +92,19 @@ fn replacement_may_take_the_address_of_no_other_member_than_the_dead_one() {
     }
     assert!(secure_wish(&three, &replace_at(3, None, "no port")).is_err());
 }
+
+#[test]
+fn only_voter_that_would_bootstrap_alone_invites_no_new_id() {
+    let plan_alone = |now: &Configuration, change: &MemberChange| {
+        plan(now, &ClusterFacts { join_advice: Some("Do this"), ..facts(now, &[2]) }, change)
+    };
+    let one = cluster(&[1]);
+    for change in [add_at(4, "new:1"), MemberChange::add(NodeId(4), true), replace(1, Some(4))] {
+        let why = plan_alone(&one, &change).unwrap_err();
+        assert!(why.contains("second cluster") && why.ends_with(". Do this"), "{why}");
+        assert!(plan_alone(&cluster(&[1, 2]), &change).is_ok(), "{change:?}");
+        // An invitation from before a restart can still be repeated.
+        let invited = wish(&one, &[], &change).unwrap();
+        assert_eq!(plan_alone(&invited, &change), Ok(ChangePlan::Nothing));
+    }
+}
