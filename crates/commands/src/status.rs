@@ -176,7 +176,8 @@ impl<'a> ClusterStatus<'a> {
         let problem = if status.cluster.is_err() && !self.clusters.is_empty() {
             let mut members = self.statuses().flat_map(|other| &other.members);
             if members.any(|member| member.id == status.id) {
-                "has an empty data directory and cannot rejoin until it is replaced"
+                "has an empty data directory and cannot rejoin until it is replaced and \
+                 lists another member"
             } else {
                 "is not a member"
             }

@@ -65,7 +65,7 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
                 "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. \
                  To replace the node instead, run `kv_client --endpoints HOST:PORT member replace \
                  ID` against another node, and start this one at the same address, on an \
-                 empty --data-dir with --join"
+                 empty --data-dir, with --join and that endpoint in --peers"
             )
         }
         _ => error.to_string(),

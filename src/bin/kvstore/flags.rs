@@ -264,7 +264,7 @@ fn replacement_advice(id: NodeId, others: &str) -> String {
     let endpoints = if others.is_empty() { "HOST:PORT" } else { others };
     format!(
         "To replace node {id}, stop it, run `kv_client --endpoints {endpoints} member replace \
-         {id}`, and start it on an empty --data-dir with --join"
+         {id}`, and start it on an empty --data-dir, with --join and those endpoints in --peers"
     )
 }
 

@@ -258,6 +258,6 @@ table! {
 
 fn wrong_directory(_: &Facts) -> String {
     "the node lacks the data by which the cluster knows it: put its directory back, or replace the \
-     member"
+     member. A replaced node must list another member to rejoin"
         .to_owned()
 }

@@ -361,7 +361,7 @@ impl ServerConfig {
 fn replacement_advice(id: NodeId, _others: &str) -> String {
     format!(
         "To replace node {id}, stop it, request its replacement from the cluster, and let it join \
-         with an empty data directory"
+         with an empty data directory and a list of the other members"
     )
 }
 

@@ -134,6 +134,26 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
 }
 
 #[test]
+fn replaced_node_without_peers_rejoins_by_its_advice() -> Result<()> {
+    let mut cluster = grown(1, 3)?;
+    unmount(&mut cluster, 0)?;
+    ensure!(kv(&cluster, 2, "member replace 1")?.status == 0);
+    let since = Instant::now();
+    cluster.start(0)?;
+    check_waits(&mut cluster, 0, since, "with --join and those endpoints in --peers")?;
+    let status = kv(&cluster, 2, "status")?;
+    ensure!(status.text().contains("lists another member"), "{status:?}");
+
+    kill(&mut cluster, 0)?;
+    let mut advised = cluster.command(0);
+    advised.args(["--join", "--peers", &cluster.endpoint(2)]);
+    cluster.start_as(0, advised)?;
+    cluster.wait_until_whole()?;
+    ensure!(kv(&cluster, 0, "get key")?.text() == "value\n");
+    Ok(())
+}
+
+#[test]
 fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()>
 {
     let mut cluster = grown(2, 5)?;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvstore::client::NodeId;
-use kvstore::{EmbeddedNode, Ending, NodeErrorKind, NodeOptions};
+use kvstore::client::{MemberChange, NodeId};
+use kvstore::{Condition, EmbeddedNode, Ending, NodeErrorKind, NodeOptions};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_testkit::setup::{PATIENT, prepared, prepared_with};
+use kvstore_testkit::setup::{PATIENT, bootstrapped, eventually, prepared, prepared_with};
 
 use crate::{failed_start, kv};
 
@@ -75,5 +75,27 @@ fn lone_node_needs_a_fixed_address_to_grow_and_reports_its_removal() -> Result<(
     ensure!(removal.status == 0, "{removal:?}");
     assert_eq!(second.wait_until_ended()?, Ending::Removed);
     failed_start(options(&cluster, 1, 2), NodeErrorKind::Removed);
+    Ok(())
+}
+
+#[test]
+fn replaced_node_that_lists_only_itself_rejoins_by_its_advice() -> Result<()> {
+    let mut cluster = bootstrapped(3)?;
+    cluster.client()?.put("key", "value")?;
+    cluster.signal(2, rustix::process::Signal::KILL)?;
+    cluster.wait_for_exit(2)?;
+    std::fs::remove_dir_all(cluster.data(2))?;
+    let alone = NodeOptions::new(cluster.data(2)).with_members(3, [(3, cluster.endpoint(2))]);
+    let node = EmbeddedNode::start(alone)?;
+    let state = eventually("a dial from the cluster", || {
+        Some(node.state()).filter(|state| state.condition == Condition::NeedsReplacement)
+    })?;
+    assert!(state.to_string().contains("must list another member"), "{state}");
+
+    cluster.client_of(0)?.change_members(&MemberChange::replace(NodeId(3)))?;
+    drop(node);
+    let node = EmbeddedNode::start(options(&cluster, 2, 3).with_join())?;
+    node.wait_until_serving(TIMEOUT)?;
+    assert_eq!(node.client()?.get_text("key")?.value.as_deref(), Some("value"));
     Ok(())
 }

@@ -38,11 +38,13 @@ pub enum Veto {
     #[error("waiting briefly in case an existing cluster dials this node")]
     Delay(u32),
     /// The given node has dialled this node as a member of the given cluster, so a cluster already
-    /// exists.
+    /// exists. It is reported only while no listed peer is in a cluster. This node does not dial the
+    /// sender instead, because any process could then draw it into a cluster.
     #[error(
-        "this node will not bootstrap because node {0} of cluster {1} has dialled it. Check that \
-         the data directory is mounted, or replace the member if its data is lost; to create a new \
-         cluster, stop the existing one and restart this node"
+        "this node will not bootstrap because node {0} of cluster {1} has dialled it, and cannot \
+         join because its peer list names no member. Check that the data directory is mounted. If \
+         its data is lost, list a member, and request a replacement unless you already have; to \
+         create a new cluster, stop the existing one and restart this node"
     )]
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.

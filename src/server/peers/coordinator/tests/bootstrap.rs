@@ -48,6 +48,14 @@ fn node_that_a_cluster_has_dialled_never_bootstraps() {
 }
 
 #[test]
+fn dialled_node_without_peers_says_that_it_must_list_a_member() {
+    let mut peers = just_started(1, Vec::new(), None);
+    dial_with(&mut peers, hello(7, 1));
+    let message = peers.waiting().unwrap().to_string();
+    assert!(message.contains("its peer list names no member"), "{message}");
+}
+
+#[test]
 fn dial_of_another_cluster_does_not_prevent_a_planned_bootstrap() {
     let mut peers = second_of_two();
     peers.plan_bootstrap(ClusterId(5));
