@@ -31,9 +31,10 @@ use crate::restore::{BackupFile, Origin, Source, SourceError, describe_loss, des
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// The restored node is the only member of its cluster. Stop all nodes of the old one, start the
-/// restored node, and [add](crate::client::MemberChange::add) the others with empty directories.
-/// Clients of the old cluster must be created again.
+/// The restored node is the only member of its cluster. To replace the old cluster, stop all its
+/// nodes, start the restored one [`with_join`](NodeOptions::with_join), and
+/// [add](crate::client::MemberChange::add) the others with empty directories. Clients of the old
+/// cluster must be created again.
 ///
 /// The revision jumps to a number that follows from the clock, so new fencing tokens are higher than
 /// all that the old cluster has given out, even after the backup.

@@ -124,8 +124,11 @@ fn summary(revision: Revision, contents: &str, config: &ServerConfig, start: &st
     let port = config.advertise.trim_prefix("127.0.0.1:");
     format!(
         "OK: {directory} is node {node}, the only member of a new cluster, with revision \
-         {revision} {contents}\nStop all remaining nodes of the old \
-         cluster. Then start this node and add the others, each with an empty data directory.\n\
+         {revision} {contents}\n\
+         To replace the old cluster, stop all its remaining nodes. Then start this node and add the \
+         others, each with an empty data directory.\n\
+         To only read the restored data, leave the old cluster running, and start this node at an \
+         address that none of its members or clients use.\n\
          If you start nodes by hand, add your usual options, such as those for TLS, to these commands:\n    {start}\n    kv_client --port {port} \
          member add ID --address HOST:PORT"
     )
@@ -157,9 +160,19 @@ fn start_command(typed: &ArgMatches, data_dir: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use kvstore_core::types::NodeId;
 
     use super::*;
     use crate::Cli;
+
+    #[test]
+    fn summary_advises_stopping_the_old_cluster_only_to_replace_it() {
+        let listen = "127.0.0.1:9101".to_owned();
+        let config = ServerConfig::new(NodeId(1), listen, "rescued".into(), 1 << 30);
+        let text = summary(Revision(1), "", &config, "kvstore");
+        assert!(text.contains("\nTo replace the old cluster, stop all"), "{text}");
+        assert!(text.contains("restored data, leave the old cluster running"), "{text}");
+    }
 
     #[test]
     fn start_command_repeats_all_restore_options() {

@@ -307,9 +307,14 @@ fn node_that_returns_after_a_rollback_exits_and_its_writes_can_be_restored() -> 
     let mut restore = Command::new(program());
     restore.arg("restore").arg(cluster.data(0)).args(["--id", "1", "--port"]);
     restore.arg(rescue.port(0).to_string()).arg("--data-dir").arg(rescue.data(0));
-    ensure!(run(restore, b"")?.status == 0);
-    rescue.start(0)?;
+    let restored = run(restore, b"")?;
+    ensure!(restored.text().contains("leave the old cluster running"), "{restored:?}");
+    let advised = restored.text().lines().find_map(|line| line.strip_prefix("    kvstore "));
+    let mut start = Command::new(program());
+    start.args(advised.context("a start command")?.split(' '));
+    rescue.start_as(0, start)?;
     ensure!(client_of(&rescue, &[0], TIMEOUT)?.get("key")?.value == Some("lost".into()));
+    ensure!(others.get("key")?.value == Some("new".into()));
     Ok(())
 }
 
