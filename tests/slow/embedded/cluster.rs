@@ -88,7 +88,8 @@ fn replaced_node_that_lists_only_itself_rejoins_by_its_advice() -> Result<()> {
     let alone = NodeOptions::new(cluster.data(2)).with_members(3, [(3, cluster.endpoint(2))]);
     let node = EmbeddedNode::start(alone)?;
     let state = eventually("a dial from the cluster", || {
-        Some(node.state()).filter(|state| state.condition == Condition::NeedsReplacement)
+        let state = node.state();
+        (state.condition == Condition::NeedsReplacement).then_some(state)
     })?;
     assert!(state.to_string().contains("must list another member"), "{state}");
 

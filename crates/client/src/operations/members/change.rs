@@ -14,6 +14,8 @@ pub struct MemberChange(pub(super) Wire);
 impl MemberChange {
     /// Invites the node `id` to join from `address`. Start it on an empty data directory, and
     /// forbid it to bootstrap a cluster of its own. It becomes a voter once it has caught up.
+    ///
+    /// A cluster of one rejects the change if its node lists no other member and may bootstrap.
     pub fn add(id: NodeId, address: impl ToString) -> Self {
         let address = Some(canonical(address));
         Self(Wire::Add { id, read_only: false, address, metadata: Bytes::new() })
