@@ -38,6 +38,8 @@ pub(super) struct Core {
     pub(super) quarantined: LiteMap<Member, LogIndex>,
     /// Whether this node has [withdrawn](super::withdrawal).
     pub(super) is_withdrawn: bool,
+    /// See [`Raft::allow_campaigns`](super::Raft::allow_campaigns).
+    pub(super) allows_campaigns: bool,
     /// How far the timestamp of this node's next no-op is ahead of that of the entry before it.
     pub(super) no_op_step: Duration,
     pub(super) reads: Vec<ReadState>,
@@ -136,6 +138,7 @@ impl Core {
             links: LiteMap::new(),
             quarantined: LiteMap::new(),
             is_withdrawn: false,
+            allows_campaigns: true,
             no_op_step: Duration::ZERO,
             reads: Vec::new(),
             events: Vec::new(),
@@ -161,10 +164,13 @@ impl Core {
     }
 
     /// Returns whether an expired timer may start an election. Only a voter that has not withdrawn
-    /// may. It also may not while its term or vote is waiting for the disk, because the election
-    /// that changed them cannot have ended yet.
+    /// may, and only if its caller allows it. It also may not while its term or vote is waiting for
+    /// the disk, because the election that changed them cannot have ended yet.
     pub(super) fn may_campaign(&self) -> bool {
-        self.is_voter() && self.is_hard_state_durable() && !self.is_withdrawn
+        self.is_voter()
+            && self.is_hard_state_durable()
+            && !self.is_withdrawn
+            && self.allows_campaigns
     }
 
     pub(super) fn is_hard_state_durable(&self) -> bool {

@@ -220,8 +220,8 @@ impl Follower {
 
     /// Postpones the election if `from` is the leader, because bytes that are waiting to be read
     /// show that the leader is alive.
-    pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
-        if self.leader == from && self.backlog != Backlog::Ignored {
+    pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Member) {
+        if self.leader == Some(from) && self.backlog != Backlog::Ignored {
             self.backlog = Backlog::Unread;
             self.election_deadline = self.election_deadline.max(now + core.config.heartbeat);
             self.reassure_leader(core, now);

@@ -40,7 +40,7 @@
 //! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
 //! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_drained`], [`Raft::on_still_leading`], [`Raft::on_stalled`] |
 //! | repair a wrong state machine | [`Raft::set_quarantined`] |
-//! | run without storage | [`Raft::withdraw`], [`Raft::rejoin`] |
+//! | run without trusted storage | [`Raft::allow_campaigns`], [`Raft::withdraw`], [`Raft::rejoin`] |
 //!
 //! # Files
 //!

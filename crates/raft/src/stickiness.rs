@@ -104,13 +104,13 @@ impl Raft {
 
     /// Reports that bytes from `from` are waiting to be read, or that its message is still
     /// arriving. Heartbeats or their responses may be queued behind them, so a follower postpones
-    /// its election and a leader does not step down. If no leader is known, pass `None` for bytes
-    /// from a peer that might be the leader. Call [`Self::on_drained`] once they have been read.
-    pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
-        match (&mut self.role, from) {
-            (Role::Follower(follower), _) => follower.on_unread(&mut self.core, now, from),
-            (Role::Leader(leader), Some(from)) => leader.note_contact(now, from),
-            _ => {}
+    /// its election and a leader does not step down. Call [`Self::on_drained`] once they have been
+    /// read.
+    pub fn on_unread(&mut self, now: Instant, from: Member) {
+        match &mut self.role {
+            Role::Follower(follower) => follower.on_unread(&mut self.core, now, from),
+            Role::Leader(leader) => leader.note_contact(now, from),
+            Role::Candidate(_) => {}
         }
     }
 

@@ -97,9 +97,8 @@ impl Replica {
     }
 
     /// Notifies Raft that data from the member `from` has arrived but has not been read yet. This
-    /// delays an election, because the data may contain a heartbeat or a response to one. Pass
-    /// `None` to delay the election of a node that knows no leader.
-    pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
+    /// delays an election, because the data may contain a heartbeat or a response to one.
+    pub fn on_unread(&mut self, now: Instant, from: Member) {
         self.raft.on_unread(now, from);
     }
 

@@ -23,8 +23,10 @@ impl Replica {
 
     /// Takes what the other nodes currently show about this one. Call it in each turn, before
     /// [`Replica::tick`].
-    pub fn set_peer_evidence(&mut self, evidence: PeerEvidence) {
+    pub fn set_peer_evidence(&mut self, now: Instant, evidence: PeerEvidence) {
         self.peer_evidence = evidence;
+        let may_campaign = self.verdict(now).may(Permission::Campaign);
+        self.raft.allow_campaigns(now, may_campaign);
     }
 
     /// Returns the verdict on this node.

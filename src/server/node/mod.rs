@@ -22,7 +22,7 @@ use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::metrics::{Activity, Turns};
 use super::peers::MembershipView;
-use crate::replica::{ClientConnection, Permission, Replica, TopRequest, Transport};
+use crate::replica::{ClientConnection, Replica, TopRequest, Transport};
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining
 /// input waits for the next turn. Under heavy load, this budget determines how long a turn takes,
@@ -199,25 +199,19 @@ impl Node {
         }
     }
 
-    /// Fires the timers that are due. An election is postponed in two cases: the connection from
-    /// the leader has unread input, which suggests that the leader is alive, or this node's data
-    /// directory may have been cloned from a running node. Raft is also notified once the leader's
+    /// Fires the timers that are due. An election is postponed while the connection from the leader
+    /// has unread input, which suggests that the leader is alive. Raft is also notified once that
     /// input has all been read, so that input without a heartbeat does not keep postponing the
     /// election.
     fn fire_timers(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) {
         self.bus.begin_step("fire_timers", clock);
         self.bus.fire_timers(now);
         self.deliver(now);
-        self.replica.set_peer_evidence(self.bus.links.peers.evidence(now));
-        let leader = self.replica.leader();
-        let is_awaited = match leader {
-            Some(leader) => self.bus.has_unread(leader),
-            None => !self.replica.verdict(now).may(Permission::Campaign),
-        };
-        if is_awaited {
-            self.replica.on_unread(now, leader);
-        } else if let Some(leader) = leader.filter(|leader| self.bus.is_drained(*leader)) {
-            self.replica.on_drained(now, leader);
+        self.replica.set_peer_evidence(now, self.bus.links.peers.evidence(now));
+        match self.replica.leader() {
+            Some(leader) if self.bus.has_unread(leader) => self.replica.on_unread(now, leader),
+            Some(leader) if self.bus.is_drained(leader) => self.replica.on_drained(now, leader),
+            _ => {}
         }
         if self.replica.next_wake().is_some_and(|wake| wake <= now) {
             self.note_arriving_messages(now);
@@ -233,7 +227,7 @@ impl Node {
         }
         let members = self.replica.configuration().into_iter().flat_map(|latest| latest.members());
         for member in Vec::from_iter(members.filter(|member| self.bus.has_unread(*member))) {
-            self.replica.on_unread(now, Some(member));
+            self.replica.on_unread(now, member);
         }
     }
 

@@ -329,7 +329,7 @@ impl MessageNode {
         let of_leader =
             |input: &Input| matches!(input, Input::Peer { from, .. } if is_leader(from));
         if self.inbox.iter().any(of_leader) {
-            self.replica.on_unread(now, Some(leader));
+            self.replica.on_unread(now, leader);
         } else {
             self.replica.on_drained(now, leader);
         }

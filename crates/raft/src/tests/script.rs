@@ -361,7 +361,7 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
         "unread" => {
             let id = words.id(0);
             let peer = words.id(1);
-            cluster.call(id, |raft, now| raft.on_unread(now, Some(member(peer))));
+            cluster.call(id, |raft, now| raft.on_unread(now, member(peer)));
         }
         "drained" => {
             let peer = member(words.id(1));

@@ -59,7 +59,7 @@ impl World {
             }
             let line = &self.lines[&(from, to)];
             if line.defect != Defect::Mtu && !line.queue.is_empty() {
-                self.node(to).on_unread(now, Some(sender));
+                self.node(to).on_unread(now, sender);
             }
         }
     }

@@ -310,7 +310,7 @@ fn results_but_not_errors_keep_a_leader_whose_heartbeats_are_behind_them() {
         for id in 0..100 {
             world.now += Duration::from_millis(20);
             let (now, follower) = (world.now, world.node(1));
-            follower.on_unread(now, Some(member(1)));
+            follower.on_unread(now, member(1));
             let (revision, index, term) = Default::default();
             let response = Response { id, revision, index, term, body: body.clone() };
             let relayed = RelayResponse { boot: BootNumber::default(), response };
