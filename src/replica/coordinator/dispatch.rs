@@ -48,7 +48,6 @@ impl Replica {
         match denial {
             Some(Denial::Redirect) => return Err(self.not_leader()),
             Some(Denial::NoCluster) => return Err(RequestError::NoCluster(String::new())),
-            // A read waits in its queue.
             Some(Denial::Wait) | None => {}
         }
         if let Some(leader) = relay_target {
@@ -77,6 +76,10 @@ impl Replica {
             }
         }
         // ANCHOR_END: redirect
+        // A read waits in its own queue instead, which asks for no read index meanwhile.
+        if denial == Some(Denial::Wait) && matches!(pending.request.body, RequestBody::Write(_)) {
+            return self.requests.parking.park(now, pending, &mut self.timers);
+        }
         pending.awaits_authorization =
             timing != Timing::Read && self.needs_read_index_for_user(&pending)?;
         match timing {
@@ -281,7 +284,10 @@ fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
         (Permission::Write, _) => true,
         (Permission::Reveal, R::Write(write)) => matches!(
             write.operation,
-            Operation::Txn(_) | Operation::CompareAndSet { .. } | Operation::Add { .. }
+            Operation::Txn(_)
+                | Operation::CompareAndSet { .. }
+                | Operation::Add { .. }
+                | Operation::Delete { .. }
         ),
         // The operator needs these to log in and to repair the cluster.
         (Permission::Read, R::LogIn { .. } | R::Roster { .. }) => false,

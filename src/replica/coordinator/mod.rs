@@ -148,6 +148,8 @@ pub struct Replica {
     is_scan_due: bool,
     /// Whether this node was [disputed](Replica::is_disputed) at the end of the last turn.
     was_disputed: bool,
+    /// Whether it [awaited its first comparison](Replica::awaits_comparison) then.
+    was_unchecked: bool,
     peer_evidence: PeerEvidence,
 
     observations: Observations,
@@ -228,6 +230,7 @@ impl Replica {
             authentication,
             is_scan_due: false,
             was_disputed: false,
+            was_unchecked: false,
             peer_evidence: PeerEvidence::default(),
         })
     }

@@ -51,6 +51,11 @@ impl Replica {
                 self.serve(now, read);
             }
         }
+        let was_unchecked =
+            std::mem::replace(&mut self.was_unchecked, self.integrity.awaits_comparison());
+        if was_unchecked && !self.was_unchecked {
+            self.serve_parked(now);
+        }
         if !self.raft.status().is_quarantined() {
             self.prepare_repairs(now);
         } else if !self.raft.status().is_transferring() && self.raft.resign(now).is_some() {
@@ -69,7 +74,7 @@ impl Replica {
     }
 
     /// Returns whether this node has started from its files, and has not yet compared its data with
-    /// that of other members. Its reads and new watches wait for that.
+    /// that of other members. Every result that reveals data waits for that.
     pub fn awaits_comparison(&self) -> bool {
         self.integrity.awaits_comparison()
     }

@@ -5,7 +5,7 @@
 //! `coordinator/quarantine.rs` acts on their results. A log that belongs to another history must not
 //! be repaired in that way, so [divergence] keeps it apart.
 //!
-//! A node that starts may have wrong files, so it serves no reads until it has been compared once. A
+//! A node that starts may have wrong files, so it reveals no data until it has been compared once. A
 //! node is *disputed* while it differs from another member and no majority has decided between them.
 //! It then serves only stale reads and plain writes.
 //!

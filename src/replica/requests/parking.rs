@@ -1,5 +1,5 @@
 //! Parked requests: requests that wait for a leader that can serve them. That can be an election, a
-//! link to the leader, or the end of a leadership transfer.
+//! link to the leader, the end of a leadership transfer, or the leader's first comparison.
 
 use std::collections::BTreeSet;
 

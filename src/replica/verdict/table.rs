@@ -23,7 +23,7 @@ pub enum Permission {
     Relay,
     /// Serves any request for data itself. This is all that a put, a lease or a login needs.
     Write,
-    /// Serves a write whose result reveals data, such as a transaction or an addition.
+    /// Serves a write whose result reveals data, such as a transaction, an addition or a delete.
     Reveal,
     /// Serves a linearizable read, a watch or an export.
     Read,
@@ -230,7 +230,7 @@ table! {
     /// The node has started from its files, and no member has confirmed its data yet. A stale read
     /// waits like a linearizable one.
     Unchecked {
-        withholds: &[Read],
+        withholds: &[Reveal, Read],
         denial: Denial::Wait,
         not_ready: Some("catching up"),
     }

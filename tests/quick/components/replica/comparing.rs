@@ -61,6 +61,32 @@ fn node_that_restarts_on_wrong_files_serves_no_wrong_read() {
     assert!(served > 0 && world.quarantines() == [0, 0, 1]);
 }
 
+/// Promise: Detection and repair of wrong data.
+#[test]
+fn restarted_leader_reveals_no_data_in_a_write_before_its_first_comparison() {
+    let mut world = World::with_value(cluster_of(2));
+    (0..2).for_each(|node| world.kill(node));
+    (0..2).for_each(|node| world.restart(node));
+    let run_without_digests = |world: &mut World, turns| {
+        for _ in 0..turns {
+            world.now += Duration::from_millis(5);
+            (0..2).for_each(|node| world.turn(node));
+            world.network.queue.retain(|(.., it)| !matches!(it, PeerMessage::DigestReport(_)));
+            world.deliver_all();
+        }
+    };
+    run_without_digests(&mut world, 150);
+    let leader = (0..2).find(|node| world.node(*node).raft().is_leader()).unwrap();
+    let RequestBody::Write(write) = put(2, "", "") else { unreachable!() };
+    let operation = Operation::Add { key: "sum".into(), amount: 1, ttl_ms: None };
+    world.ask(leader, 2, RequestBody::Write(Write { operation, ..write }));
+    world.ask(leader, 3, ephemeral_put(1, "other", "value"));
+    run_without_digests(&mut world, 10);
+    assert!(!world.has_failed(3) && world.response(2).is_none());
+    world.idle(50);
+    assert!(!world.has_failed(2));
+}
+
 #[test]
 fn healthy_node_serves_after_a_restart_without_waiting_for_a_timer() {
     for (configuration, node) in [(cluster_of(2), 1), (with_learner(2), 1), (cluster_of(3), 2)] {
