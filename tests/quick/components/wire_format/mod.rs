@@ -120,7 +120,7 @@ impl Format for Request {
 
     fn ends_with_optional_fields(&self) -> bool {
         match &self.body {
-            RequestBody::Write(write) => grants_a_lease(write),
+            RequestBody::Write(write) => has_optional_fields(write),
             RequestBody::ChangeMembers { change, .. } => {
                 matches!(change, kvstore_protocol::client::MemberChange::Replace { .. })
             }
@@ -129,8 +129,8 @@ impl Format for Request {
     }
 }
 
-fn grants_a_lease(write: &Write) -> bool {
-    matches!(write.operation, Operation::GrantLease { .. })
+fn has_optional_fields(write: &Write) -> bool {
+    matches!(write.operation, Operation::GrantLease { .. } | Operation::Add { .. })
 }
 
 impl Format for Command {
@@ -147,7 +147,7 @@ impl Format for Command {
     }
 
     fn ends_with_optional_fields(&self) -> bool {
-        self.as_write().is_some_and(grants_a_lease)
+        self.as_write().is_some_and(has_optional_fields)
     }
 }
 
