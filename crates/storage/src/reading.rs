@@ -9,10 +9,10 @@ use kvstore_core::types::LogIndex;
 use kvstore_wire::entry::SnapshotId;
 
 use super::disk::{self, Disk, FileHandle};
-use super::error::is_out_of_descriptors;
 use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::{Storage, WriteResult, wal};
+use kvstore_files::is_out_of_descriptors;
 
 /// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because
 /// one reader can have several reads in flight. On a slow disk, a transfer can start again before
