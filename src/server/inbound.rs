@@ -6,7 +6,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::Request;
-use kvstore_protocol::peer::{JoinRequest, PeerMessage};
+use kvstore_protocol::peer::{JoinRequest, LineageReport, PeerMessage};
 use kvstore_protocol::survey::SurveyRequest;
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{ClusterSecret, Configuration, Member, PublicKey};
@@ -44,6 +44,8 @@ pub enum Inbound {
     /// This is the new list of members that have proven to hold a key which the configuration
     /// lacks. The random secret is recorded with the keys if the configuration has none.
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
+    /// This member has rejected a link, with a history from which the local log has diverged.
+    Diverged(Member, LineageReport),
     /// The link to a member was lost.
     LinkDown(Member),
     /// The process of a member whose link was lost is presumed to have exited.

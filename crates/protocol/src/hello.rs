@@ -32,6 +32,8 @@ use kvstore_wire::entry::{Member, PublicKey};
 use kvstore_wire::layout::{Field, Omitted, UpTo, formats, layout, put, take, take_displayed};
 use thiserror::Error;
 
+use crate::peer::LineageReport;
+
 /// The version of the client protocol. It rises only with an incompatible change, and not with a
 /// new request or optional field.
 pub const PROTOCOL_VERSION: u32 = 1;
@@ -362,11 +364,18 @@ pub enum RejectReason {
     /// The rejecting node is still loading its data directory, and has processed nothing from this
     /// connection.
     Loading = 15,
+    /// The cluster knows the rejected node's id by another data directory.
+    TakenId = 16,
+    /// The rejecting node accepts no links, because its own data directory is an old copy.
+    SenderIsOldCopy = 17,
+    /// The cluster's history has split, so the rejected node may have writes that exist nowhere else.
+    /// This takes back any report that its data directory is an old copy.
+    Diverged = 18,
 }
 
 impl RejectReason {
     /// Every reason, in the order of their tags.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
         Self::Malformed,
         Self::FrameTooLarge,
         Self::WrongCluster,
@@ -381,6 +390,9 @@ impl RejectReason {
         Self::ClusterVersion,
         Self::Certificate,
         Self::Loading,
+        Self::TakenId,
+        Self::SenderIsOldCopy,
+        Self::Diverged,
     ];
 }
 
@@ -396,13 +408,16 @@ pub struct Reject {
     pub reason: RejectReason,
     /// A human-readable line with the cause and a suggested fix.
     pub message: String,
-    /// For [`RejectReason::Removed`]: the index of the configuration that removed the rejected
-    /// node, or zero if the sender has no record of a removal. A node that joined after that index
-    /// is not affected by the removal.
+    /// For [`RejectReason::Removed`] and [`RejectReason::TakenId`]: the index of the configuration
+    /// that removed the rejected node, or zero if the sender has no record of a removal. A node that
+    /// joined after that index is not affected by the removal.
     pub removed: Option<LogIndex>,
     /// The rejecting node's hello. It is included if the rejected node must act on the rejection,
     /// so that it can first verify who sent it.
     pub sender: Option<Box<PeerHello>>,
+    /// The latest terms of the sender's log, because two nodes without a link cannot compare their
+    /// logs otherwise. It is sent only together with `sender`.
+    pub history: Option<Box<LineageReport>>,
 }
 
 impl Reject {
@@ -414,7 +429,7 @@ impl Reject {
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(Self::MAX_MESSAGE_BYTES));
-        Self { reason, message, removed: None, sender: None }
+        Self { reason, message, removed: None, sender: None, history: None }
     }
 
     /// Creates a rejection for a node that is not in the configuration at `index`.
@@ -437,10 +452,14 @@ impl Reject {
         }
         if let Some(sender) = &self.sender {
             sender.encode(out);
+            if let Some(history) = &self.history {
+                put(&**history, out);
+            }
         }
     }
 
-    /// Decodes a rejection. Any bytes after its fixed fields must be the sender's hello.
+    /// Decodes a rejection. Any bytes after its fixed fields must be the sender's hello, and then
+    /// optionally its history.
     pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
         let tag = bytes.u8()?;
         let reason = RejectReason::ALL.into_iter().find(|reason| *reason as u8 == tag);
@@ -448,13 +467,18 @@ impl Reject {
         Ok(Self {
             reason,
             message: bytes.string("rejection message", Self::MAX_MESSAGE_BYTES)?,
-            removed: if reason == RejectReason::Removed {
+            removed: if matches!(reason, RejectReason::Removed | RejectReason::TakenId) {
                 Some(LogIndex(bytes.u64()?))
             } else {
                 None
             },
             sender: if bytes.remaining() > 0 {
                 Some(Box::new(PeerHello::decode(bytes)?))
+            } else {
+                None
+            },
+            history: if bytes.remaining() > 0 {
+                Some(Box::new(take(bytes, "history")?))
             } else {
                 None
             },

@@ -60,6 +60,18 @@ impl Lineage {
         self.starts.retain(|start| start.index <= index);
     }
 
+    /// Returns the start of the last term, or `None` if there is none.
+    #[must_use]
+    pub fn last(&self) -> Option<TermStart> {
+        self.starts.last().copied()
+    }
+
+    /// Returns the lineage of only the last `terms` terms.
+    #[must_use]
+    pub fn latest(&self, terms: usize) -> Self {
+        Self { starts: self.starts[self.starts.len().saturating_sub(terms)..].to_vec() }
+    }
+
     /// Returns whether this log and `other` cannot both be part of one history, given that both are
     /// committed up to `committed`. A log that only lags, or that has other uncommitted entries from
     /// a deposed leader, has not diverged.

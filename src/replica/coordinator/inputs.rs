@@ -5,7 +5,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex};
 use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{Request, ResponseBody};
-use kvstore_protocol::peer::{JoinRequest, PeerMessage};
+use kvstore_protocol::peer::{JoinRequest, LineageReport, PeerMessage};
 use kvstore_raft::{LinkEvent, Message};
 use kvstore_storage::WriteResult;
 use kvstore_wire::cluster_version::VersionRange;
@@ -225,6 +225,13 @@ impl Replica {
         self.space.peers.on_link_down(now, peer);
         self.raft.on_link(now, peer, LinkEvent::Down);
         Place::for_each(|place| self.follow_link_in(place, now, peer, false));
+    }
+
+    /// Handles the `history` with which `peer` has rejected a link, and from which the local log has
+    /// diverged.
+    pub fn on_diverged(&mut self, now: Instant, peer: Member, history: LineageReport) {
+        self.divergence.on_rejection(now, peer);
+        self.on_message(now, peer, PeerMessage::LineageReport(history));
     }
 
     /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or

@@ -6,7 +6,8 @@
 //! of the writes, nor depose that leader, which has acknowledged writes too.
 //!
 //! Each member therefore sends its [lineage](kvstore_wire::lineage) before anything else on a
-//! new link, and again when it commits the first entry of a term. Members whose lineages have
+//! new link, and again when it commits the first entry of a term. Members that reject a link because
+//! of a rollback attach it to the rejection. Members whose lineages have
 //! diverged ignore each other's messages, so neither log changes. If one side keeps a leader and the
 //! other has none, the nodes without a leader stop. A member that was put back to before cluster
 //! version 5 sends no lineage, so each received snapshot is checked too.
@@ -28,9 +29,14 @@ const REPEAT_PERIOD: Duration = Duration::from_millis(250);
 /// timeouts, while the node had none. A paused leader of the other history steps down sooner.
 const ELECTIONS_BEFORE_STOP: u32 = 3;
 
-/// What this node knows about the log of a member to which it has a link.
+/// How long the history in a rejection counts. A rejected node dials many times as often.
+const MEMORY: Duration = Duration::from_secs(1);
+
+/// What this node knows about the log of another member.
 #[derive(Default)]
 struct Peer {
+    /// When this is forgotten, or `None` if there is a link to the member.
+    expires: Option<Instant>,
     is_report_due: bool,
     latest: LineageReport,
     has_diverged: bool,
@@ -38,7 +44,7 @@ struct Peer {
     leads_since: Option<Instant>,
 }
 
-/// The comparison of the local log's lineage with those of the linked members.
+/// The comparison of the local log's lineage with those of the other members.
 #[derive(Default)]
 pub(crate) struct Divergence {
     peers: LiteMap<Member, Peer>,
@@ -52,7 +58,16 @@ pub(crate) struct Divergence {
 impl Divergence {
     /// Makes the next turn begin with a report to `peer`.
     pub(crate) fn on_link_up(&mut self, peer: Member) {
+        self.peers.retain(|member, known| *member != peer || known.expires.is_none());
         self.peers.entry(peer).or_default().is_report_due = true;
+    }
+
+    /// Accepts the reports of `peer` for a while, although it rejects a link.
+    pub(crate) fn on_rejection(&mut self, now: Instant, peer: Member) {
+        let unlinked = || Peer { expires: Some(now), ..Peer::default() };
+        if let Some(expires) = &mut self.peers.entry(peer).or_insert_with(unlinked).expires {
+            *expires = now + MEMORY;
+        }
     }
 
     /// Forgets the log of `peer`, which may return on another copy of its directory.
@@ -88,6 +103,7 @@ impl Divergence {
         names: &MemberNames,
         transport: &mut dyn Transport,
     ) {
+        self.peers.retain(|_, peer| peer.expires.is_none_or(|expires| now < expires));
         self.has_split =
             raft.leader().is_none() && (self.has_split || self.diverged().next().is_some());
         let log = raft.log();
@@ -100,7 +116,7 @@ impl Divergence {
         if is_repeat_due {
             self.next_repeat = now + REPEAT_PERIOD;
         }
-        for (member, peer) in self.peers.iter_mut() {
+        for (member, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.expires.is_none()) {
             if is_new_term {
                 peer.compare(*member, raft, names);
             }
@@ -158,8 +174,8 @@ impl Divergence {
 impl Peer {
     /// Compares the latest report of `member` with the local log, and logs a new divergence.
     fn compare(&mut self, member: Member, raft: &Raft, names: &MemberNames) {
-        let committed = self.latest.committed.min(raft.log().committed());
-        let has_diverged = raft.log().lineage().has_diverged_from(&self.latest.lineage, committed);
+        let has_diverged =
+            self.latest.has_diverged_from(raft.log().lineage(), raft.log().committed());
         if has_diverged && !self.has_diverged {
             log::error!("{}", describe(raft.member(), member, names));
         }

@@ -57,6 +57,12 @@ pub struct Facts {
     pub replacement: String,
     /// The description of a conflict with another node.
     pub conflict: String,
+    /// The nodes that run on old copies, as words.
+    pub copies: String,
+    /// The nodes whose logs may be newer than any that this node knows of, as words.
+    pub unheard: String,
+    /// The node with the newest log, if this node knows the logs of all members.
+    pub newest: Option<String>,
 }
 
 /// What follows from a state.
@@ -148,6 +154,25 @@ table! {
              docs/operating/operations.md"
         ),
     }
+    /// No member has a leader, some run on old copies, and too few other voters run to elect one. A
+    /// replacement needs a leader, and continuing without an operator would repeat fencing tokens.
+    Stranded {
+        not_ready: Some("too many old copies"),
+        warning: Some(WarningKind::Conflict),
+        condition: &Condition::Conflict(String::new()),
+        text: |Facts { copies, unheard, newest, .. }| {
+            let remedy = match newest {
+                _ if !unheard.is_empty() => format!("start {unheard}, which may have newer data"),
+                Some(node) => format!("stop all nodes, and restore the directory of {node}"),
+                None => "stop all nodes, and restore the newest directory".to_owned(),
+            };
+            format!(
+                "no leader can be elected, because there is an old copy of the data directory on \
+                 {copies}. Put the latest directories back or, if they are lost, {remedy}. See \
+                 \"After a rollback\" in docs/operating/operations.md"
+            )
+        },
+    }
     /// The node's log lists it as the only voter, but members that have joined later dial it. It
     /// cannot verify them, so it does not exit, and the state ends 3 seconds after their last dial.
     Superseded {
@@ -162,17 +187,25 @@ table! {
         ),
     }
     /// While this node had no leader, a verified member has shown that the node had more data in the
-    /// past. The node accepts no links. An only voter exits instead.
+    /// past. The node accepts no links, until it is restarted or learns that the history has split.
+    /// An only voter exits instead.
     OldCopy {
-        withholds: &[Campaign],
+        withholds: &[Vote, Campaign, Relay, Write],
+        not_ready: Some("data directory outdated"),
+        warning: Some(WarningKind::Conflict),
         condition: &Condition::NeedsReplacement,
-        text: wrong_directory,
+        text: |Facts { node, replacement, .. }| format!(
+            "node {node} serves nothing, because its data directory is an old copy: a member has \
+             seen it with more data. Put the latest directory back or, once the other members have \
+             a leader, move this one aside and replace the member{replacement}"
+        ),
     }
     /// The node has no leader, and a node that it cannot verify says that the cluster knows this
     /// member by another directory. Usually this node's directory is empty.
     WrongDirectory {
         condition: &Condition::NeedsReplacement,
-        text: wrong_directory,
+        text: |_| "the node lacks the data by which the cluster knows it: put its directory back, or \
+                   replace the member. A replaced node must list another member to rejoin".to_owned(),
     }
     /// A member's log belongs to another history, or another cluster claims a member's address. The
     /// node ignores that member, and serves if the others are a majority.
@@ -254,10 +287,4 @@ table! {
         condition: &Condition::Serving,
         text: |_| "the node serves".to_owned(),
     }
-}
-
-fn wrong_directory(_: &Facts) -> String {
-    "the node lacks the data by which the cluster knows it: put its directory back, or replace the \
-     member. A replaced node must list another member to rejoin"
-        .to_owned()
 }

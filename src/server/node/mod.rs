@@ -139,6 +139,7 @@ impl Node {
                 Inbound::UnrecordedKeys(keys, secret) => {
                     self.replica.set_unrecorded_keys(now, keys, secret)
                 }
+                Inbound::Diverged(node, history) => self.replica.on_diverged(now, node, history),
                 Inbound::LinkDown(node) => self.replica.on_link_down(now, node),
                 Inbound::PeerDead(node) => self.replica.on_peer_dead(now, node),
                 Inbound::JoinRequest(join_request) => {
@@ -236,6 +237,7 @@ impl Node {
     fn process_ready(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> WriteResult {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         self.bus.links.peers.set_history_has_split(self.replica.has_history_split());
+        self.bus.links.peers.set_lineage(self.replica.raft().log().lineage());
         self.bus.set_peer_status(
             self.replica.durable_index(),
             self.replica.raft().log().committed(),

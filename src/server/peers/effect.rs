@@ -4,7 +4,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::BootNumber;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::Reject;
-use kvstore_protocol::peer::{JoinAccept, JoinRequest};
+use kvstore_protocol::peer::{JoinAccept, JoinRequest, LineageReport};
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{ClusterSecret, Configuration, Member, PublicKey};
 
@@ -49,6 +49,8 @@ pub enum Effect {
     Down(Member),
     /// The process of a member whose link was lost is presumed to have exited.
     Dead(Member),
+    /// This member has rejected a link, with a history from which the local log has diverged.
+    Diverged(Member, LineageReport),
     /// Bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),
     /// Exit with this message, because this node runs on a cloned or outdated data directory.

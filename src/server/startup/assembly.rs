@@ -183,7 +183,7 @@ fn create_node(
         peers.forbid_bootstrap();
     }
     if config.rollback_policy == RollbackPolicy::ProgramResolves {
-        peers.keep_leading_despite_rollback();
+        peers.leave_rollbacks_to_program();
     }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;

@@ -15,4 +15,13 @@ pub struct LineageReport {
     pub has_leader: bool,
 }
 
+impl LineageReport {
+    /// Returns whether the sender's log and one with this `lineage` and commit index belong to
+    /// different histories.
+    #[must_use]
+    pub fn has_diverged_from(&self, lineage: &Lineage, committed: LogIndex) -> bool {
+        lineage.has_diverged_from(&self.lineage, self.committed.min(committed))
+    }
+}
+
 layout! { struct LineageReport { lineage, committed, has_leader } }

@@ -4,12 +4,13 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::peer::LineageReport;
 use kvstore_wire::entry::Member;
 
 use super::Peers;
 use crate::server::peers::addresses::min_pause;
 use crate::server::peers::effect::Effect;
-use crate::server::peers::trust::{CloneCheck, hello_checks, rejections};
+use crate::server::peers::trust::{CloneCheck, Witness, hello_checks, rejections, release_0_5};
 
 impl Peers {
     /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
@@ -27,27 +28,46 @@ impl Peers {
         self.announce();
     }
 
-    /// Rejects a verified connection whose node turns out not to be a member, or to have a
-    /// rolled-back data directory.
-    pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, rejection: Reject) {
+    /// Closes a verified connection whose node turns out not to be a member, or to be behind its
+    /// high-water mark. Sends the `rejection` first, if there is one.
+    pub(super) fn drop_link(
+        &mut self,
+        connection: ConnectionId,
+        node: Member,
+        rejection: Option<Reject>,
+    ) {
+        let hello = self.links.get(connection).map(|link| link.hello.clone());
         self.links.remove(connection, &mut self.effects);
         self.book.end_dial(connection);
         self.book.on_link_dropped(node, &mut self.random, &mut self.effects);
-        self.effects.push(Effect::Reject(connection, rejection));
+        self.effects.push(match rejection.zip(hello) {
+            Some((rejection, hello)) => {
+                Effect::Reject(connection, self.address_to(connection, &hello, rejection))
+            }
+            None => Effect::Close(connection),
+        });
     }
 
-    /// Attaches this node's hello to a rejection that reports a removal or an outdated data
-    /// directory. The receiver acts on those only after verifying the sender.
+    /// Completes a rejection for the node that has sent the hello `receiver`. Attaches this node's
+    /// hello and history if the receiver needs them to verify the rejection, or to compare the logs.
     ///
-    /// Once the history has split, the report of an outdated directory is
-    /// withdrawn. That member would otherwise drop all its links during
-    /// its next election, and its cluster would stop serving.
-    pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
-        let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
-        let is_withdrawn =
-            self.has_history_split && rejections::is_about_stale_directory(&rejection);
-        let reason = if is_withdrawn { RejectReason::Contradiction } else { rejection.reason };
-        Reject { reason, sender, ..rejection }
+    /// Once the history has split, this node accuses no member of an outdated directory. That member
+    /// would otherwise drop all its links during its next election, and its cluster would stop
+    /// serving.
+    pub fn address_to(
+        &self,
+        connection: ConnectionId,
+        receiver: &PeerHello,
+        mut rejection: Reject,
+    ) -> Reject {
+        if self.has_history_split && rejections::is_about_stale_directory(&rejection) {
+            rejection.reason = RejectReason::Diverged;
+        }
+        if rejections::needs_sender(&rejection) || self.witnesses.of(receiver).is_some() {
+            rejection.sender = Some(Box::new(self.hello(connection)));
+            rejection.history = Some(Box::new(self.view.history()));
+        }
+        release_0_5::for_receiver(receiver, rejection)
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `slot`. The caller
@@ -60,8 +80,8 @@ impl Peers {
         slot: Option<usize>,
         rejection: &Reject,
     ) -> Option<LogIndex> {
-        self.note_hearsay(now, rejection);
-        if rejection.reason == RejectReason::WrongCluster
+        let reason = release_0_5::reason_of(rejection);
+        if reason == RejectReason::WrongCluster
             && let Some(dialler) = slot.map(|slot| &self.book[slot])
             && self.is_member()
             && dialler.has_recorded_member()
@@ -69,13 +89,30 @@ impl Peers {
             self.rivals.on_other_cluster(now, &self.view, dialler.address());
         }
         let sender = rejections::sender(&self.view, rejection);
+        let member = sender.filter(|sender| match slot {
+            Some(slot) => rejections::is_current_member_at(&self.view, self.address(slot), sender),
+            None => {
+                self.is_link_to_current_member(connection)
+                    && self.node_behind(connection) == Some(sender.member())
+            }
+        });
         let is_verified = match slot {
-            Some(slot) => sender.is_some_and(|sender| {
-                rejections::is_current_member_at(&self.view, self.address(slot), sender)
-            }),
+            Some(_) => member.is_some_and(|it| self.view.check_no_rollback(it).is_ok()),
             None => self.is_link_to_current_member(connection),
         };
-        if rejections::is_about_stale_directory(rejection) {
+        let has_diverged = match member.zip(rejection.history.as_deref()) {
+            Some((hello, history)) => self.on_witness(now, reason, hello, history),
+            None => {
+                self.note_hearsay(now, reason);
+                false
+            }
+        };
+        // After a split, this node may have the only copy of acknowledged writes. An only voter
+        // exits all the same, because nothing else would stop it from leading.
+        let has_split = has_diverged || is_verified && reason == RejectReason::Diverged;
+        if has_split && !self.view.is_only_voter() {
+            self.clone_check = CloneCheck::Clear;
+        } else if rejections::is_about_stale_directory(rejection) {
             if is_verified {
                 self.on_rejected_as_stale(rejection.line());
             } else if let Some(slot) = slot
@@ -84,10 +121,27 @@ impl Peers {
                 self.clone_check.extend_doubt(now, &mut self.book[slot]);
             }
         }
-        if is_verified && rejections::is_withdrawal(rejection) && !self.view.is_only_voter() {
-            self.clone_check = CloneCheck::Clear;
-        }
         if is_verified { rejections::removal(&self.view, rejection) } else { None }
+    }
+
+    /// Notes the `history` with which the member that has sent `hello` rejects this node. Returns
+    /// whether the local log has diverged from it.
+    fn on_witness(
+        &mut self,
+        now: Instant,
+        reason: RejectReason,
+        hello: &PeerHello,
+        history: &LineageReport,
+    ) -> bool {
+        let local = self.view.history();
+        let has_diverged = history.has_diverged_from(&local.lineage, local.committed);
+        if has_diverged {
+            self.effects.push(Effect::Diverged(hello.member(), history.clone()));
+        }
+        let (hello, history) = (hello.clone(), history.clone());
+        let admits_old_copy = reason == RejectReason::SenderIsOldCopy;
+        self.witnesses.insert(now, Witness { hello, history, admits_old_copy, has_diverged });
+        has_diverged
     }
 
     /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof
@@ -97,6 +151,7 @@ impl Peers {
         if let Err(rejection) = self.view.check_history(hello)
             && self.view.is_only_voter()
             && rejections::is_current_member_at(&self.view, self.address(slot), hello)
+            && self.view.check_no_rollback(hello).is_ok()
         {
             self.on_rejected_as_stale(rejection.line());
         }
@@ -112,7 +167,7 @@ impl Peers {
     /// the rollback. If the reporting member's log has not diverged, the leader learns of the
     /// rollback from that member, and drops this node.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
-        if self.view.has_leader && (self.leads_despite_rollback || !self.view.is_only_voter()) {
+        if self.view.has_leader && (self.program_resolves_rollbacks || !self.view.is_only_voter()) {
             return;
         }
         self.clone_check = CloneCheck::Confirmed;
@@ -124,7 +179,7 @@ impl Peers {
         let mut connections: Vec<_> = nodes.zip(self.connections()).collect();
         connections.sort_unstable();
         for (node, connection) in connections {
-            self.drop_link(connection, node, hello_checks::rejection_as_stale(&self.view));
+            self.drop_link(connection, node, Some(hello_checks::rejection_as_stale(&self.view)));
         }
     }
 }

@@ -1,36 +1,35 @@
 //! What the other nodes show about this one, as evidence for its verdict.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::RejectReason;
+use kvstore_wire::entry::Member;
 
 use super::Peers;
-use crate::replica::{PeerEvidence, State};
+use crate::replica::{Facts, PeerEvidence, State};
 use crate::server::peers::bootstrap::{Veto, WaitReason};
-use crate::server::peers::trust::{CloneCheck, hello_checks, rejections};
+use crate::server::peers::trust::CloneCheck;
 
 /// How long an unverified rejection counts. A rejected node dials many times as often.
 const MEMORY: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// Remembers what `rejection` says about this node, if it says anything. These states withhold
-    /// nothing, so they need no proof.
-    pub(super) fn note_hearsay(&mut self, now: Instant, rejection: &Reject) {
-        let state = if rejections::is_about_stale_directory(rejection)
-            || hello_checks::is_about_taken_id(rejection)
-        {
-            Some(State::WrongDirectory)
-        } else if rejection.reason == RejectReason::Removed && !self.is_member() {
-            Some(State::NotInvited)
-        } else if rejection.reason == RejectReason::Early && !self.is_member() {
-            None
-        } else {
-            return;
+    /// Remembers what an unverified rejection says about this node, if it says anything. These
+    /// states withhold nothing, so they need no proof.
+    pub(super) fn note_hearsay(&mut self, now: Instant, reason: RejectReason) {
+        let state = match reason {
+            RejectReason::OldBoot | RejectReason::StaleDirectory | RejectReason::TakenId => {
+                Some(State::WrongDirectory)
+            }
+            RejectReason::Removed if !self.is_member() => Some(State::NotInvited),
+            RejectReason::Early if !self.is_member() => None,
+            _ => return,
         };
         self.hearsay = Some((now + MEMORY, state));
     }
 
     /// Returns the states that the other nodes currently show this one to be in.
     pub fn evidence(&mut self, now: Instant) -> PeerEvidence {
+        self.witnesses.expire(now);
         let mut evidence = PeerEvidence::default();
         let PeerEvidence { states, facts } = &mut evidence;
         if self.clone_check.is_open(now, &self.book) || self.awaits_later_members() {
@@ -51,8 +50,24 @@ impl Peers {
             facts.missing = self.missing_addresses();
             facts.replacement = self.view.how_to_replace(self.view.local_id());
             states.extend(self.why_without_leader(now, !facts.missing.is_empty()));
+            states.extend(self.stranding(facts));
         }
         evidence
+    }
+
+    /// Returns [`State::Stranded`] if that holds, and then fills in its `facts`.
+    fn stranding(&self, facts: &mut Facts) -> Option<State> {
+        let is_old_copy = self.clone_check == CloneCheck::Confirmed;
+        let stranding = self
+            .witnesses
+            .stranding(&self.view, is_old_copy, |member| self.links.is_linked(member))
+            .filter(|_| !self.program_resolves_rollbacks)?;
+        let label = |member: Member| format!("node {}", self.view.label(member.id));
+        let list = |members: Vec<_>| Vec::from_iter(members.into_iter().map(label)).join(" and ");
+        facts.copies = list(stranding.copies);
+        facts.unheard = list(stranding.missing);
+        facts.newest = stranding.newest.map(label);
+        Some(State::Stranded)
     }
 
     /// Returns the state that explains why this node has no leader, unless that passes by itself.

@@ -123,6 +123,7 @@ impl Peers {
         // Check the hello again, because the membership or what is known about the node's progress
         // may have changed while the connection awaited verification.
         if let Err(rejection) = self.may_link(None, &hello) {
+            let rejection = self.address_to(connection, &hello, rejection);
             self.effects.push(Effect::Reject(connection, rejection));
             return;
         }
@@ -144,7 +145,14 @@ impl Peers {
 
     /// Applies [`hello_checks::may_link`] to the sender of `hello`.
     pub(super) fn may_link(&self, slot: Option<usize>, hello: &PeerHello) -> ConnectionResult {
-        hello_checks::may_link(&self.view, &self.book, self.clone_check, slot, hello)
+        hello_checks::may_link(
+            &self.view,
+            &self.book,
+            self.clone_check,
+            &self.witnesses,
+            slot,
+            hello,
+        )
     }
 
     /// Returns whether a node that has responded at `slot` has thereby shown that it is reachable

@@ -13,8 +13,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::{Warning, WarningKind};
-use kvstore_protocol::hello::{DialNumber, PeerHello};
+use kvstore_protocol::hello::{DialNumber, PeerHello, RejectReason};
 use kvstore_wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
+use kvstore_wire::lineage::Lineage;
 use litemap::LiteMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -29,7 +30,10 @@ use crate::server::peers::identity::{
     ClusterView, LocalIdentity, MembershipView, ReplacementAdvice,
 };
 use crate::server::peers::links::LinkTable;
-use crate::server::peers::trust::{CloneCheck, RivalClusters, hello_checks};
+use crate::server::peers::trust::{CloneCheck, RivalClusters, Witnesses, hello_checks};
+
+/// The number of terms in the history of a rejection, which must fit into the frame of a handshake.
+const HISTORY_TERMS: usize = 256;
 
 /// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
@@ -59,8 +63,10 @@ pub struct Peers {
     clone_check: CloneCheck,
     /// The evidence of another cluster, or of a later state of this one.
     rivals: RivalClusters,
-    /// See [`Peers::keep_leading_despite_rollback`].
-    leads_despite_rollback: bool,
+    /// The members that have recently rejected this node because of a rollback.
+    witnesses: Witnesses,
+    /// See [`Peers::leave_rollbacks_to_program`].
+    program_resolves_rollbacks: bool,
     /// See [`Peers::set_history_has_split`].
     has_history_split: bool,
     /// What the latest rejection has said about this node, and until when that counts.
@@ -98,7 +104,8 @@ impl Peers {
             clone_check: CloneCheck::Clear,
             stays_alone: false,
             rivals: RivalClusters::default(),
-            leads_despite_rollback: false,
+            witnesses: Witnesses::default(),
+            program_resolves_rollbacks: false,
             has_history_split: false,
             hearsay: None,
             discovery: Discovery::new(),
@@ -124,9 +131,10 @@ impl Peers {
     }
 
     /// Makes this node keep running while it leads as the only voter, even if a member reports that
-    /// the local data directory was rolled back. The caller must then resolve that conflict.
-    pub fn keep_leading_despite_rollback(&mut self) {
-        self.leads_despite_rollback = true;
+    /// the local data directory was rolled back. The caller must then resolve that conflict, and
+    /// also resume a cluster that old copies have left without a leader.
+    pub fn leave_rollbacks_to_program(&mut self) {
+        self.program_resolves_rollbacks = true;
     }
 
     /// Sets whether this node has no leader, and has met a member whose log has diverged from its own.
@@ -296,6 +304,13 @@ impl Peers {
         self.view.identity.last_index = last_index;
     }
 
+    /// Sets the terms of the local log, of which rejections carry the latest.
+    pub fn set_lineage(&mut self, lineage: &Lineage) {
+        if self.view.lineage.last() != lineage.last() {
+            self.view.lineage = lineage.latest(HISTORY_TERMS);
+        }
+    }
+
     /// Sets the highest log index that this node knows to be committed.
     pub fn set_committed(&mut self, committed: LogIndex) {
         self.view.membership.committed = committed;
@@ -319,14 +334,16 @@ impl Peers {
     }
 
     /// Raises the highest boot number and log index observed for a member. Drops the link to the
-    /// member if its hello is now behind those values, which proves that its data directory was
-    /// rolled back.
+    /// member if its hello is now behind those values.
     pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
         self.view.raise_high_water_mark(node, high_water_mark);
         if let Some((connection, hello)) = self.links.link_with_hello(node)
             && let Err(rejection) = self.view.check_no_rollback(hello)
         {
-            self.drop_link(connection, node, rejection);
+            // A lower boot number proves nothing here, because the link may be left over from before
+            // a restart. A real copy dials again, and is rejected then.
+            let is_proof = rejection.reason != RejectReason::OldBoot;
+            self.drop_link(connection, node, is_proof.then_some(rejection));
         }
     }
 
@@ -352,7 +369,7 @@ impl Peers {
             let node = handshaken.member();
             match hello_checks::may_stay(&self.view, &self.book, previous, &handshaken.hello) {
                 Ok(()) => self.choose_link(node),
-                Err(rejection) => self.drop_link(connection, node, rejection),
+                Err(rejection) => self.drop_link(connection, node, Some(rejection)),
             }
         }
     }

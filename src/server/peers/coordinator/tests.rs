@@ -366,6 +366,9 @@ fn node_missing_entries_of_an_earlier_boot_is_rejected_at_any_boot_number() {
     assert_eq!(again, Ok(()), "the same boot may have advanced since it sent this hello");
     let clone = connect_and_confirm(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
     assert_eq!(clone.reason, RejectReason::StaleDirectory);
+    assert!(clone.message.contains("keep the directory"), "{}", clone.message);
+    peers.set_has_leader(at(2), true);
+    let clone = connect_and_confirm(&mut peers, at(2), 3, comes_with(4, 89)).unwrap_err();
     assert!(clone.message.contains("replace the member"), "{}", clone.message);
     assert_eq!(connect_and_confirm(&mut peers, at(3), 4, comes_with(4, 90)), Ok(()));
 }
@@ -384,6 +387,17 @@ fn link_is_dropped_when_a_new_high_water_mark_proves_a_rollback() {
     assert_matches!(&effects[1], Effect::Reject(_, rejection)
             if rejection.reason == RejectReason::StaleDirectory);
     assert_eq!(peers.link(member(2)), None);
+}
+
+#[test]
+fn link_from_before_a_restart_is_closed_without_an_accusation() {
+    let mut peers = bootstrapped(1);
+    connect_and_confirm(&mut peers, at(0), 1, comes_with(6, 50)).unwrap();
+    peers.end_turn();
+    peers.on_high_water_mark(member(2), high_water_mark(7, 50, 50));
+    assert_eq!(peers.end_turn(), [Effect::Down(member(2)), Effect::Close(connection(1))]);
+    let copy = connect_and_confirm(&mut peers, at(1), 2, comes_with(6, 50));
+    assert_eq!(reason(copy), RejectReason::OldBoot);
 }
 
 #[test]

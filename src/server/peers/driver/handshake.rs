@@ -149,8 +149,8 @@ impl PeerDriver {
         mut hello: PeerHello,
     ) -> ConnectionResult {
         self.add_proven(connections, id, &mut hello);
-        let result = self.peers.on_hello(connections.now(), id, slot, hello);
-        result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
+        let result = self.peers.on_hello(connections.now(), id, slot, hello.clone());
+        result.map_err(|rejection| self.peers.address_to(id, &hello, rejection))?;
         // If the connection is neither verified nor awaiting verification, it is a duplicate or
         // leads back to this node. `Peers` has then already queued an effect that closes it.
         if self.peers.is_handshaken(id) {

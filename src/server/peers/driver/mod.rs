@@ -152,10 +152,7 @@ impl PeerDriver {
             Effect::Close(id) => {
                 connections.dismiss(id);
             }
-            Effect::Reject(id, reject) => {
-                let rejection = self.peers.with_sender(id, reject);
-                self.end(connections, id, rejection.into());
-            }
+            Effect::Reject(id, rejection) => self.end(connections, id, rejection.into()),
             Effect::SendJoinAccept(id, join_accept) => {
                 let message = PeerMessage::JoinAccept(join_accept);
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
@@ -187,6 +184,7 @@ impl PeerDriver {
                 steps.note(connections.now(), StepKind::PresumedDead, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::PeerDead(node));
             }
+            Effect::Diverged(node, history) => inbox.push_back(Inbound::Diverged(node, history)),
             Effect::Bootstrap(configuration) => inbox.push_back(Inbound::Bootstrap(configuration)),
             Effect::Exit(hint) => inbox.push_back(Inbound::Unfit(hint)),
         }

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::peer::LineageReport;
 use kvstore_wire::MAX_MEMBERS;
 use kvstore_wire::cluster_version::{Release, VersionRange};
 use kvstore_wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
+use kvstore_wire::lineage::{LINEAGE_VERSION, Lineage};
 use litemap::LiteMap;
 
 use super::membership::MembershipView;
@@ -51,6 +53,8 @@ pub(crate) struct ClusterView {
     pub(crate) membership: MembershipView,
     /// Whether this node knows of a current leader.
     pub(crate) has_leader: bool,
+    /// The latest terms of the local log.
+    pub(crate) lineage: Lineage,
     /// The records from other members' configurations that this node relies on (see
     /// [`Self::set_introduced`]).
     introduced: Vec<MemberRecord>,
@@ -76,6 +80,7 @@ impl ClusterView {
             identity,
             membership,
             has_leader: false,
+            lineage: Lineage::default(),
             introduced: Vec::new(),
             self_introduced: Vec::new(),
             high_water_mark: marks,
@@ -245,6 +250,15 @@ impl ClusterView {
         }
     }
 
+    /// Returns the history that this node attaches to a rejection. Before lineages were stored, a
+    /// snapshot hid where terms began, so such a log reports nothing as committed.
+    pub(crate) fn history(&self) -> LineageReport {
+        let latest = self.membership.configurations.last();
+        let is_complete = latest.is_some_and(|it| it.cluster_version >= LINEAGE_VERSION);
+        let committed = if is_complete { self.membership.committed } else { LogIndex::ZERO };
+        LineageReport { lineage: self.lineage.clone(), committed, has_leader: self.has_leader }
+    }
+
     /// Returns whether the sender of `hello` supports only cluster versions that this build has
     /// dropped.
     pub(crate) fn is_too_old(&self, hello: &PeerHello) -> bool {
@@ -296,10 +310,14 @@ impl ClusterView {
             }
         };
         // Without a leader, this node may be the one that the others have left behind.
-        let commands = if self.has_leader { self.how_to_replace(node) } else { String::new() };
+        let remedy = if self.has_leader {
+            format!("move the directory aside and replace the member{}", self.how_to_replace(node))
+        } else {
+            "keep the directory, and check the cluster's status".to_owned()
+        };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and replace the member{commands}",
+             elsewhere, stop the copy; otherwise {remedy}",
             node = self.label(node)
         );
         Err(Reject::new(reason, message))

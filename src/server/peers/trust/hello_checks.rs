@@ -11,6 +11,8 @@ use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason}
 use kvstore_wire::entry::{Member, MemberRecord};
 
 use super::clone_check::CloneCheck;
+use super::release_0_5::TAKEN_ID;
+use super::witnesses::Witnesses;
 use crate::server::peers::addresses::{AddressBook, Dialler};
 use crate::server::peers::identity::{ClusterView, MembershipView, old_directory_hint};
 
@@ -20,6 +22,7 @@ pub(crate) fn may_link(
     view: &ClusterView,
     book: &AddressBook,
     clone_check: CloneCheck,
+    witnesses: &Witnesses,
     slot: Option<usize>,
     hello: &PeerHello,
 ) -> ConnectionResult {
@@ -46,7 +49,11 @@ pub(crate) fn may_link(
             return Err(not_endorsed(view, member));
         }
     }
+    // Diverged logs come first. Their high-water marks are from different histories, so they cannot
+    // tell which directory may be discarded.
+    witnesses.check_history(view, hello)?;
     view.check_no_rollback(hello)?;
+    witnesses.check_no_admission(view, hello)?;
     slot.map_or(Ok(()), |slot| check_dialled(view, book, slot, member, &hello.advertise))
 }
 
@@ -241,15 +248,6 @@ fn removal_of(view: &ClusterView, member: Member) -> Reject {
     Reject::of_removal(index, message)
 }
 
-/// The words with which a member rejects a newcomer whose id is in use. The reason cannot tell this
-/// from a missing invitation, and a rejection never gains fields.
-const TAKEN_ID: &str = "belongs to another data directory";
-
-/// Returns whether `rejection` says that the cluster knows this id by another data directory.
-pub(crate) fn is_about_taken_id(rejection: &Reject) -> bool {
-    rejection.reason == RejectReason::Removed && rejection.message.contains(TAKEN_ID)
-}
-
 /// Returns the rejection for a node with an empty data directory. The message explains how the node
 /// can join.
 fn rejection_of_newcomer(
@@ -304,7 +302,8 @@ fn rejection_of_newcomer(
     };
     // Include the index of any removal, because the node may have been accepted and then removed
     // before it received its first log entry.
-    Reject::of_removal(view.membership.removal_index(member), message)
+    let reason = if record.is_some() { RejectReason::TakenId } else { RejectReason::Removed };
+    Reject { reason, ..Reject::of_removal(view.membership.removal_index(member), message) }
 }
 
 /// Returns the rejection that this node sends to all others once it knows that its data directory
@@ -316,7 +315,7 @@ pub(crate) fn rejection_as_stale(view: &ClusterView) -> Reject {
         "node {node} at {advertise} accepts no links because its data directory was rejected as an \
          old copy; see that node's log for what to do"
     );
-    Reject::new(RejectReason::Contradiction, message)
+    Reject::new(RejectReason::SenderIsOldCopy, message)
 }
 
 fn not_known_yet(view: &ClusterView, member: Member) -> Reject {

@@ -872,7 +872,9 @@ pub(super) fn survey_response() -> impl Strategy<Value = SignedSurveyResponse> {
 pub(super) fn rejection() -> impl Strategy<Value = Reject> {
     (proptest::sample::select(&RejectReason::ALL[..]), text(), any::<u64>()).prop_map(
         |(reason, message, index)| match reason {
-            RejectReason::Removed => Reject::of_removal(LogIndex(index), message),
+            RejectReason::Removed | RejectReason::TakenId => {
+                Reject { reason, ..Reject::of_removal(LogIndex(index), message) }
+            }
             _ => Reject::new(reason, message),
         },
     )

@@ -12,7 +12,7 @@ fn rejection_names_its_sender_only_if_the_receiver_acts_on_it() {
         (Reject::of_removal(LogIndex::ZERO, ""), false),
         (Reject::new(RejectReason::Early, ""), false),
     ] {
-        let sent = peers.with_sender(connection(1), rejection);
+        let sent = peers.address_to(connection(1), &hello(2, 1), rejection);
         assert_eq!(sent.sender.is_some(), has_sender, "{sent:?}");
     }
 }
@@ -77,4 +77,29 @@ fn joining_node_that_was_rejected_as_an_old_copy_makes_no_link_of_an_earlier_con
     peers.set_membership(at(3), accepted_into(&[1, 2, 3]));
     assert_eq!(peers.link(member(2)), None);
     assert!(!peers.is_handshaken(connection(1)));
+}
+
+#[test]
+fn member_of_0_5_gets_the_old_reasons_and_is_understood() {
+    let peers = bootstrapped(1);
+    let old = PeerHello { versions: VersionRange { lowest: 4, highest: 5 }, ..hello(2, 1) };
+    let taken = PeerHello { cluster: None, incarnation: Incarnation(99), ..old.clone() };
+    for (rejection, sent, understood) in [
+        (peers.may_link(None, &taken).unwrap_err(), RejectReason::Removed, RejectReason::TakenId),
+        (
+            Reject::new(RejectReason::Diverged, ""),
+            RejectReason::Contradiction,
+            RejectReason::Diverged,
+        ),
+        (
+            Reject::new(RejectReason::SenderIsOldCopy, ""),
+            RejectReason::Contradiction,
+            RejectReason::Contradiction,
+        ),
+        (Reject::new(RejectReason::OldBoot, ""), RejectReason::OldBoot, RejectReason::OldBoot),
+    ] {
+        let rejection = peers.address_to(connection(1), &old, rejection);
+        assert_eq!((rejection.reason, &rejection.history), (sent, &None));
+        assert_eq!(crate::server::peers::trust::release_0_5::reason_of(&rejection), understood);
+    }
 }
