@@ -98,6 +98,17 @@ fn old_copy_of_an_only_voter_serves_nothing_while_later_members_dial_it() {
     (1..=number("SIM_ROLLBACKS").unwrap_or(2)).for_each(rollback::run_only_voter);
 }
 
+/// Promise: Old copies of a data directory.
+#[test]
+fn two_old_copies_serve_on_when_the_third_node_returns_with_lost_writes() {
+    (1..=number("SIM_ROLLBACKS").unwrap_or(4)).for_each(rollback::run_two_copies);
+}
+
+#[test]
+fn cluster_of_old_copies_names_the_newest_once_it_hears_all_members() {
+    (1..=number("SIM_ROLLBACKS").unwrap_or(2)).for_each(rollback::run_stranded);
+}
+
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs at least n of them in
 /// each mode.
 #[test]

@@ -4,7 +4,7 @@
 //! on, and judges them by their responses and their disks.
 
 use bytes::Bytes;
-use kvstore::unstable::replica::{Replica, whole_state};
+use kvstore::unstable::replica::{Replica, State, whole_state};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_protocol::client::{
@@ -89,6 +89,84 @@ pub fn run(seed: u64) {
     }
 }
 
+/// Two nodes are put back from copies, and serve. The third returns with the lost writes, and its
+/// high-water marks reject both. The seed decides whether one of them restarts meanwhile.
+///
+/// # Panics
+/// Unless the returning node stops, while the others serve on and are not told to discard their data.
+pub fn run_two_copies(seed: u64) {
+    let rng = &mut Rng::new(seed, 48);
+    let mut world = calm_world(seed, 0);
+    let [returning, first, second] = rng.shuffled(&[0, 1, 2])[..] else { unreachable!() };
+    world.put_anywhere("key", "old");
+    world.run_until(world.now + STEP);
+    let copies = [first, second].map(|node| world.nodes[node].fork(seed));
+    for node in [first, second].repeat(3) {
+        world.end_process(node, End::Kill);
+        world.queue.add(world.now, SimEvent::Start { node });
+        world.run_until(world.now + STEP);
+        world.put_anywhere("key", "lost");
+    }
+    world.run_until(world.now + STEP);
+    let machines = world.stop_checking();
+    copies.into_iter().for_each(|copy| world.start_unchecked(copy));
+    world.put_anywhere("key", "new");
+
+    world.start_unchecked(machines[returning].fork(seed));
+    if rng.chance(500_000) {
+        world.run_until(world.now + Duration::from_millis(rng.below(400)));
+        let machine = world.stop_unchecked(first);
+        world.start_unchecked(machine);
+    }
+    let deadline = world.now + STEP * 3;
+    while world.state_of(returning) != State::Displaced {
+        assert!(world.now < deadline, "seed {seed}: the returning node does not stop");
+        world.run_until(world.now + Duration::from_millis(5));
+        for node in [first, second] {
+            let state = world.state_of(node);
+            let discards =
+                matches!(state, State::OldCopy | State::WrongDirectory | State::Displaced);
+            assert!(!discards, "seed {seed}: node {node} is {state:?}");
+        }
+    }
+    assert_eq!(world.state_of(second), State::Conflict, "seed {seed}");
+    world.stop_unchecked(returning);
+    world.run_until(world.now + STEP);
+    for node in [first, second] {
+        assert_eq!(world.get(node, false), Some("new".into()), "seed {seed}");
+        assert_eq!(world.state_of(node), State::Serving, "seed {seed}");
+    }
+}
+
+/// All three nodes are put back from copies that are a few writes apart. The newest starts first.
+///
+/// # Panics
+/// Unless the nodes name the one that is missing, and then all name the newest.
+pub fn run_stranded(seed: u64) {
+    let order = Rng::new(seed, 49).shuffled(&[0, 1, 2]);
+    let mut world = calm_world(seed, 0);
+    let mut copies = Vec::from_iter(order.iter().map(|node| {
+        for value in ["a", "b", "c"] {
+            world.put_anywhere("key", value);
+            world.run_until(world.now + STEP);
+        }
+        world.nodes[*node].fork(seed)
+    }));
+    world.stop_checking();
+    let last = copies.remove(1);
+    copies.into_iter().rev().for_each(|copy| world.start_unchecked(copy));
+    let assert_advice = |world: &mut World, nodes: &[usize], advice: String| {
+        world.run_until(world.now + STEP);
+        for node in nodes {
+            let text = world.state_of(*node).text(&world.unchecked(*node).facts());
+            assert!(text.contains(&advice), "seed {seed}, node {node}: {text}");
+        }
+    };
+    assert_advice(&mut world, &[order[0], order[2]], format!("start node {}", id_of(order[1])));
+    world.start_unchecked(last);
+    assert_advice(&mut world, &order, format!("restore the directory of node {}", id_of(order[2])));
+}
+
 /// A cluster grows from one node, which is then put back from the time when it was alone.
 ///
 /// # Panics
@@ -147,6 +225,10 @@ impl World {
 
     fn unchecked(&self, node: usize) -> &Replica {
         self.impostors.process(node).expect("the node has not exited").replica()
+    }
+
+    fn state_of(&self, node: usize) -> State {
+        self.unchecked(node).verdict(Instant::ZERO).state()
     }
 
     /// Returns the state after all entries on the disk of the stopped `machine`.

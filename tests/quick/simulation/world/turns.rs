@@ -1,5 +1,6 @@
 //! The life cycle of simulated processes: starting, running turns and exiting.
 
+use kvstore::unstable::replica::State;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
 use kvstore_storage::{JobKind, OpenError};
@@ -178,6 +179,10 @@ impl World {
         self.trace.note(self.now, &words);
         self.trace.note(self.now, &[replica.state().digest()]);
         let member = self.nodes[node].member();
+        // Only impostors run on old copies.
+        for state in [State::OldCopy, State::Superseded, State::Displaced] {
+            assert!(!replica.verdict(began).holds(state), "the healthy node {member} is {state:?}");
+        }
         if self.checker.on_turn(member, replica, &effects) && effects.failed.is_none() {
             self.on_snapshot(node);
         }
