@@ -163,6 +163,25 @@ fn successful_leader_leaves_only_its_daemons_running() -> Result<()> {
     Ok(kill_process(daemon, Signal::KILL)?)
 }
 
+#[test]
+fn leftover_process_gets_a_moment_to_finish_and_is_named_if_it_does_not() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    for (claim, status) in [(&["lock", "job"][..], 1), (&["elect", "job", "me"][..], 0)] {
+        let run_script = |script: &str| {
+            let script = format!("{script}; exit {status}");
+            let arguments = [claim, &["--", "bash", "-c", script.as_str()]].concat();
+            run(kv_command(&cluster, 0, &arguments), b"")
+        };
+        let ended = run_script("echo last > >(sleep 0.1; cat)")?;
+        ensure!(ended.status == status && ended.text() == "last\n", "{ended:?}");
+        ensure!(!ended.stderr.contains("are ended"), "{ended:?}");
+        let ended = run_script("sleep 100 & echo $!")?;
+        let named = format!("are ended: {} (sleep)", ended.text().trim());
+        ensure!(ended.status == status && ended.stderr.contains(&named), "{ended:?}");
+    }
+    Ok(())
+}
+
 /// Returns `command`, run at the end of the shell's `script`.
 fn after(script: &str, command: &Command) -> Command {
     let mut shell = Command::new("sh");

@@ -5,6 +5,7 @@
 //! hides that child.
 
 use std::collections::BTreeMap;
+use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 use std::{fmt, io, mem, thread};
 
@@ -43,11 +44,17 @@ pub(super) fn children() -> Vec<Pid> {
 }
 
 /// Prints `line` on stderr without any risk of blocking the caller, which has a job to end in time.
-pub(super) fn note(line: String) {
+/// The returned channel closes once the line has been printed or dropped.
+pub(super) fn note(line: String) -> Receiver<()> {
+    let (printing, printed) = mpsc::channel();
     // After `stty tostop`, a write would stop this whole process, which is in the background.
     if !tcgetattr(io::stderr()).is_ok_and(|it| it.local_modes.contains(LocalModes::TOSTOP)) {
-        _ = thread::Builder::new().spawn(move || print_error(line));
+        _ = thread::Builder::new().spawn(move || {
+            print_error(line);
+            drop(printing);
+        });
     }
+    printed
 }
 
 /// What ending a job took. Each case says that all of its processes were seen to exit.
@@ -130,7 +137,7 @@ impl Job {
     fn report_if_denied(&mut self, process: &Process) {
         if test_kill_process(process.id) == Err(Errno::PERM) && !self.denied.contains(&process.id) {
             self.denied.push(process.id);
-            note(format!(
+            _ = note(format!(
                 "kv_client: may not signal process {process}, which belongs to another user: end \
                  it with `sudo kill -KILL {}`. To avoid this, run kv_client itself under sudo",
                 process.id
@@ -138,10 +145,14 @@ impl Job {
         }
     }
 
-    /// Returns the running processes that are no daemons, or `None` if there are none. The list is
-    /// empty if the system cannot name them.
-    pub(super) fn in_session(&mut self, deadline: Duration) -> Option<Vec<Process>> {
-        let spared = mem::replace(&mut self.spares_daemons, true);
+    /// Returns the running processes, without the daemons if `spares_daemons` is set, or `None` if
+    /// there are none. The list is empty if the system cannot name them.
+    pub(super) fn remaining(
+        &mut self,
+        spares_daemons: bool,
+        deadline: Duration,
+    ) -> Option<Vec<Process>> {
+        let spared = mem::replace(&mut self.spares_daemons, spares_daemons);
         let running = self.running(deadline);
         self.spares_daemons = spared;
         (!running.is_empty() || has_unlisted_process(self.group.0)).then_some(running)

@@ -12,6 +12,7 @@
 //!
 //! Every descendant is ended, unless the command exits with 0 by itself. Then a descendant that has
 //! left the session is a daemon, and is spared. `lock` waits for the others, and `elect` ends them.
+//! After any exit of the command by itself, a descendant has a second to finish before it is ended.
 
 mod group;
 mod job;

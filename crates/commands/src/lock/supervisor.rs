@@ -79,8 +79,15 @@ pub(super) fn run(
 impl Supervisor<'_> {
     fn run(&mut self, events: &Receiver<Event>) -> Ending {
         let mut result = self.supervise_command(events);
-        if result == Ok(0) && self.interruption.is_none() && !self.claim.is_election {
-            result = self.await_descendants(events);
+        if let Ok(status) = result
+            && self.interruption.is_none()
+        {
+            // Even processes that will be ended get a moment, because a shell does not wait for
+            // its process substitutions, which may still be writing the command's output.
+            let is_brief = status != 0 || self.claim.is_election;
+            let order = Order::Await { is_brief, spares_daemons: status == 0 };
+            let awaited = self.await_descendants(order, events);
+            result = awaited.map(|later| if status == 0 { later } else { status });
         }
         // A signal that this process has forwarded has killed the witness too.
         let typed = self.terminal.take_back().filter(|signal| self.interruption != Some(*signal));
@@ -121,10 +128,10 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Waits until only daemons are left of a command that has exited with 0, and returns the status
-    /// of the whole job. That is not 0 if a signal may have cut its work short.
-    fn await_descendants(&mut self, events: &Receiver<Event>) -> Result<u8, String> {
-        self.watchdog.send(Order::Await).map_err(|_| NO_WATCHDOG)?;
+    /// Waits for the descendants of a command that has exited, as `order` says. Returns 0, or the
+    /// status for a signal that may have cut their work short.
+    fn await_descendants(&mut self, order: Order, events: &Receiver<Event>) -> Result<u8, String> {
+        self.watchdog.send(order).map_err(|_| NO_WATCHDOG)?;
         self.terminal.on_command_exited();
         let mut status = 0;
         loop {
@@ -137,7 +144,7 @@ impl Supervisor<'_> {
             if let Some(fatal @ (Signal::HUP | Signal::USR1 | Signal::USR2)) = signal {
                 status = status_for_signal(fatal.as_raw());
             }
-            if self.watchdog.has_only_daemons {
+            if self.watchdog.is_wait_over {
                 return Ok(status);
             }
             let stop = self.terminal.stop_of_witness();

@@ -27,8 +27,8 @@ pub(in crate::lock) enum Order {
     Follow(Schedule),
     /// Name the processes that a signal, which was meant to end the job, may not reach.
     NameDenied,
-    /// Report when only daemons are left of the job.
-    Await,
+    /// Report when no process of the job is left or, if the wait `is_brief`, after a second.
+    Await { is_brief: bool, spares_daemons: bool },
     /// End the job now.
     End { kill_at: Duration, spares_daemons: bool },
 }
@@ -38,7 +38,7 @@ pub(in crate::lock) enum Order {
 pub(in crate::lock) enum Report {
     Changed(Change),
     /// The response to [`Order::Await`].
-    OnlyDaemons,
+    WaitOver,
     /// The job has no process left. This is the last report.
     Ended(Ended),
 }
@@ -93,7 +93,9 @@ impl Channel {
         let words = match order {
             Order::Follow(times) => [0, times.terminate_at.as_nanos(), times.kill_at.as_nanos()],
             Order::NameDenied => [1, 0, 0],
-            Order::Await => [2, 0, 0],
+            Order::Await { is_brief, spares_daemons } => {
+                [2, is_brief.into(), spares_daemons.into()]
+            }
             Order::End { kill_at, spares_daemons } => {
                 [3, spares_daemons.into(), kill_at.as_nanos()]
             }
@@ -109,7 +111,9 @@ impl Channel {
                 Order::Follow(Schedule { terminate_at: time(first), kill_at: time(last) })
             }
             [1, ..] => Order::NameDenied,
-            [2, ..] => Order::Await,
+            [2, brief, spares] => {
+                Order::Await { is_brief: brief == 1, spares_daemons: spares == 1 }
+            }
             [_, spares, last] => Order::End { kill_at: time(last), spares_daemons: spares == 1 },
         })
     }
@@ -119,7 +123,7 @@ impl Channel {
         (&self.0).write_all(&match report {
             Report::Changed(Change::Exited(status)) => [0, status],
             Report::Changed(Change::Stopped(signal)) => [1, signal.as_raw() as u8],
-            Report::OnlyDaemons => [2, 0],
+            Report::WaitOver => [2, 0],
             Report::Ended(Ended::Already) => [3, 0],
             Report::Ended(Ended::BySignals) => [3, 1],
             Report::Ended(Ended::Late) => [3, 2],
@@ -132,7 +136,7 @@ impl Channel {
         Some(match self.receive().ok()? {
             [0, status] => Report::Changed(Change::Exited(status)),
             [1, signal] => Report::Changed(Change::Stopped(Signal::from_named_raw(signal.into())?)),
-            [2, _] => Report::OnlyDaemons,
+            [2, _] => Report::WaitOver,
             [_, 0] => Report::Ended(Ended::Already),
             [_, 1] => Report::Ended(Ended::BySignals),
             _ => Report::Ended(Ended::Late),

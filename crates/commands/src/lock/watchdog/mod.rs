@@ -41,8 +41,8 @@ pub(super) struct Watchdog {
     pub(super) group: Group,
     /// The children that `kv_client` has inherited through `exec`, or as PID 1.
     inherited: Vec<Pid>,
-    /// Whether the watchdog has found only daemons, after [`Order::Await`].
-    pub(super) has_only_daemons: bool,
+    /// Whether the watchdog has responded to [`Order::Await`].
+    pub(super) is_wait_over: bool,
     /// How the job has ended, once it has.
     ended: Option<Ended>,
 }
@@ -67,7 +67,7 @@ impl Watchdog {
             channel.receive_group().map_err(|_| io::Error::other("the watchdog has exited"))?;
         // A watchdog that was stopped must not be able to block `kv_client`.
         channel.0.set_nonblocking(true)?;
-        Ok(Self { process, channel, group, inherited, has_only_daemons: false, ended: None })
+        Ok(Self { process, channel, group, inherited, is_wait_over: false, ended: None })
     }
 
     pub(super) fn send(&self, order: Order) -> io::Result<()> {
@@ -81,7 +81,7 @@ impl Watchdog {
         while let Some(report) = self.channel.receive_report() {
             match report {
                 Report::Changed(change) => latest = Some(change),
-                Report::OnlyDaemons => self.has_only_daemons = true,
+                Report::WaitOver => self.is_wait_over = true,
                 Report::Ended(ended) => self.ended = Some(ended),
             }
         }

@@ -21,9 +21,11 @@ use crate::lock::schedule::{Schedule, now};
 
 /// The minimum time between two searches for orphans to reap. Each reads the whole process table.
 const REAP_INTERVAL: Duration = Duration::from_millis(25);
-/// How long the descendants of a command may outlive it before they are named. From then on, it is
-/// also the time between two searches for orphans.
+/// How long the descendants of a command may outlive it before they are named, which ends a
+/// brief wait. From then on, it is also the time between two searches for orphans.
 const NAME_AFTER: Duration = Duration::from_secs(1);
+/// How long a blocked stderr may delay the end of the processes that are named on it.
+const NOTE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most processes that are named in one line.
 const MAX_NAMED: usize = 5;
 
@@ -69,7 +71,7 @@ fn obey(channel: &Channel, job: &mut Job) -> Ended {
         let terminate_at = schedule.map_or(Duration::MAX, |schedule| schedule.terminate_at);
         // A search that is cut short finds nothing, although the job may still be running.
         if awaited.take_if(|it| it.is_over(job, terminate_at) && now() < terminate_at).is_some() {
-            _ = channel.send_report(Report::OnlyDaemons);
+            _ = channel.send_report(Report::WaitOver);
         }
         let timeout = awaited.as_ref().map_or(Duration::MAX, Awaited::next_check);
         let left = terminate_at.saturating_sub(now());
@@ -83,7 +85,9 @@ fn obey(channel: &Channel, job: &mut Job) -> Ended {
             }
             Some(Ok(Order::Follow(next))) => schedule = Some(next),
             Some(Ok(Order::NameDenied)) => _ = job.signal(&[], terminate_at),
-            Some(Ok(Order::Await)) => awaited = Some(Awaited { since: now(), is_named: false }),
+            Some(Ok(Order::Await { is_brief, spares_daemons })) => {
+                awaited = Some(Awaited { since: now(), is_brief, spares_daemons, is_named: false });
+            }
             Some(Ok(Order::End { kill_at, spares_daemons })) => {
                 job.spares_daemons = spares_daemons;
                 return job.terminate(kill_at);
@@ -95,19 +99,30 @@ fn obey(channel: &Channel, job: &mut Job) -> Ended {
 /// The wait for the descendants of a command that has exited.
 struct Awaited {
     since: Duration,
+    is_brief: bool,
+    spares_daemons: bool,
     is_named: bool,
 }
 
 impl Awaited {
-    /// Returns whether only daemons are left of `job`. Names the other processes once.
+    /// Returns whether the wait for `job` is over. Names the remaining processes once.
     fn is_over(&mut self, job: &mut Job, deadline: Duration) -> bool {
-        let Some(running) = job.in_session(deadline) else { return true };
+        let Some(running) = job.remaining(self.spares_daemons, deadline) else { return true };
         if !self.is_named && now() >= self.since + NAME_AFTER {
             self.is_named = true;
             let names = running.iter().take(MAX_NAMED).map(|process| format!(", {process}"));
             let names = String::from_iter(names).replacen(',', ":", 1);
             let more = if running.len() > MAX_NAMED { ", ..." } else { "" };
-            note(format!(
+            if self.is_brief {
+                let printed = note(format!(
+                    "kv_client: the command has exited, so its remaining processes are \
+                     ended{names}{more}. To let them finish, end the script with `wait`"
+                ));
+                // This process is killed as soon as the job has ended, which would lose the line.
+                _ = printed.recv_timeout(NOTE_TIMEOUT.min(deadline.saturating_sub(now())));
+                return true;
+            }
+            _ = note(format!(
                 "kv_client: the command has exited, but the lock stays held until its processes \
                  have too{names}{more}. To leave a daemon running, start it with `setsid -f`"
             ));
