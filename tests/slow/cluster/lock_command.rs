@@ -134,6 +134,29 @@ fn only_wait_limits_the_wait_and_an_outlasted_timeout_says_so() -> Result<()> {
 }
 
 #[test]
+fn wait_also_ends_during_an_outage_which_is_not_reported_as_a_held_lock() -> Result<()> {
+    for is_queued in [false, true] {
+        let cluster = bootstrapped(1)?;
+        let client = cluster.client()?;
+        let _lock = client.lock("job", TIMEOUT, &Deadline::never())?;
+        if !is_queued {
+            stop(&cluster, 0)?;
+        }
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+        command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "1h"]);
+        command.args(["lock", "job", "--wait", "3s", "--", "true"]);
+        let mut waiter = Background::start(command)?;
+        if is_queued {
+            wait_for_contenders(&cluster, 2)?;
+            stop(&cluster, 0)?;
+        }
+        ensure!(waiter.expect_exit(4)?.contains("the command was not run"));
+        cluster.signal(0, Signal::CONT)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn waiter_ignores_the_exit_of_an_inherited_child() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;

@@ -110,6 +110,9 @@ pub(crate) struct LockArguments {
     #[arg(long)]
     pub(crate) no_wait: bool,
     /// Exit with 1 if the lock is still held after this time, such as 30s [default: no limit]
+    ///
+    /// The command never starts later. If an outage has used up the time, the exit status is 4. 0s
+    /// is the same as --no-wait.
     #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "no_wait")]
     pub(crate) wait: Option<Duration>,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token

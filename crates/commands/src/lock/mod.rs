@@ -58,6 +58,10 @@ const FORWARDED: [Signal; 9] = [
 /// The first part of the message for an error that occurs before the command starts.
 const NOT_RUN: &str = "the command was not run";
 
+/// The timeout of each request after the wait for a lock has ended, so that an outage delays the
+/// exit only briefly.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The lock to acquire.
 #[derive(Clone)]
 pub(crate) struct Claim {
@@ -65,7 +69,8 @@ pub(crate) struct Claim {
     /// The value that observers of an election see.
     pub(crate) value: Vec<u8>,
     pub(crate) ttl: Duration,
-    /// How long to wait while another process holds the lock, or `None` for no limit.
+    /// The time within which the command must start, or `None` for no limit. Zero stands for one
+    /// attempt, which only the client's timeout limits.
     pub(crate) wait: Option<Duration>,
     /// The user's `--timeout`, which does not limit that wait.
     pub(crate) timeout: Option<Duration>,
@@ -103,11 +108,19 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     receive_signals(sender.clone()).map_err(Failure::Supervision)?;
     let began = Instant::now();
     let held = || Failure::LockHeld(shell_word(&claim.name));
+    let try_lock = |client: &Client| -> Result<Lock, Failure> {
+        let lock = client.try_lock(&claim.name, claim.ttl);
+        lock.map_err(|error| Failure::before(NOT_RUN, error))?.ok_or_else(held)
+    };
+    let is_too_late = || claim.wait.is_some_and(|wait| !wait.is_zero() && wait <= began.elapsed());
     let lock = loop {
-        if claim.wait.is_some_and(|wait| wait <= began.elapsed()) {
-            // The last attempt does not wait. It also tells a held lock from an outage.
-            let lock = client.try_lock(&claim.name, claim.ttl);
-            break lock.map_err(|error| Failure::before(NOT_RUN, error))?.ok_or_else(held)?;
+        if claim.wait == Some(Duration::ZERO) {
+            break try_lock(client)?;
+        }
+        if is_too_late() {
+            // This attempt only tells a held lock from an outage.
+            _ = try_lock(&client.with_timeout(LEAVING_TIMEOUT))?.release();
+            return Err(Failure::before(NOT_RUN, Error::LockTimedOut));
         }
         match wait_in_queue(client, claim.clone(), began, sender.clone(), &events) {
             Event::Acquired(lock) => break *lock,
@@ -129,7 +142,7 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
             print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
         }
     };
-    match supervisor::run(&lock, claim, program, &events) {
+    match supervisor::run(&lock, claim, program, &events, is_too_late) {
         Err(error) => {
             _ = lock.release();
             Err(Failure::Supervision(error))
@@ -137,6 +150,10 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
         Ok(Ending::Exited(status)) => {
             release(lock);
             Ok(exit_as(status))
+        }
+        Ok(Ending::TooLate) => {
+            release(lock);
+            Err(Failure::before(NOT_RUN, Error::LockTimedOut))
         }
         Ok(Ending::Interrupted) => {
             release(lock);
@@ -170,8 +187,8 @@ fn exit_as(status: u8) -> u8 {
     status
 }
 
-/// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later
-/// waiters do not have to wait for the lease to expire.
+/// Waits for the lock or for a signal, until the claim's wait has passed. Without the lock, leaves
+/// the queue, so that later waiters do not have to wait for the lease to expire.
 fn wait_in_queue(
     client: &Client,
     claim: Claim,
@@ -181,7 +198,8 @@ fn wait_in_queue(
 ) -> Event {
     let left = |limit: Duration| limit.saturating_sub(began.elapsed());
     let deadline = claim.wait.map(left).map_or_else(Deadline::never, Deadline::after);
-    let mut outlasted = claim.timeout.filter(|_| claim.wait.is_none());
+    let wait = claim.wait;
+    let mut limit = wait.or(claim.timeout);
     let lease_id = Arc::new(OnceLock::new());
     let waiter = client.clone();
     let granted = Arc::clone(&lease_id);
@@ -192,8 +210,12 @@ fn wait_in_queue(
         _ = sender.send(result.map(Box::new).map_or_else(Event::Failed, Event::Acquired));
     });
     let event = loop {
-        let Ok(event) = events.recv_timeout(outlasted.map_or(Duration::MAX, left)) else {
-            outlasted = None;
+        let Ok(event) = events.recv_timeout(limit.map_or(Duration::MAX, left)) else {
+            if wait.is_some() {
+                // `deadline` does not limit the grant of the lease.
+                break Event::Failed(Error::LockTimedOut);
+            }
+            limit = None;
             print_error(
                 "kv_client: note: still waiting for the lock; --timeout does not limit that, but \
                  --wait does",
@@ -210,7 +232,7 @@ fn wait_in_queue(
         }
     };
     if let Some(id) = lease_id.get() {
-        _ = client.revoke_lease(*id);
+        _ = client.with_timeout(LEAVING_TIMEOUT).revoke_lease(*id);
     }
     event
 }
