@@ -49,6 +49,8 @@ pub(crate) enum Failure {
     /// `lock` or `elect` could not rely on its lock any longer.
     #[error("lost the lock, {outcome}: {why}")]
     LockLost {
+        /// Whether the command may have had an effect.
+        has_started: bool,
         /// What has become of the command.
         outcome: &'static str,
         why: String,

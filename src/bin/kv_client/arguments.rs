@@ -41,7 +41,8 @@ Exit status:
   4  failed, and certainly not applied by this command; an earlier command
      with the same --client-id and --seq may have been applied (failed reads
      also exit with 4)
-`lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
+`lock` and `elect` exit with the status of their command, or with 3 if the lock was lost \
+after the command had started, and with 4 if it was lost before.
 
 If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the \
 error message. The write is applied only once, and the retry prints the original result. An id of \

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::exits::has_ended;
-use kvstore_testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
+use kvstore_testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv, run, running, stop};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::background::{Background, kv_command};
@@ -153,6 +153,22 @@ fn wait_also_ends_during_an_outage_which_is_not_reported_as_a_held_lock() -> Res
         ensure!(waiter.expect_exit(4)?.contains("the command was not run"));
         cluster.signal(0, Signal::CONT)?;
     }
+    Ok(())
+}
+
+#[test]
+fn exit_status_says_whether_the_command_had_started_when_the_lock_was_lost() -> Result<()> {
+    let cluster = bootstrapped_with(1, &["--max-watches", "1"])?;
+    let client = cluster.client()?;
+    let _watcher = client.lock("other", TIMEOUT, &Deadline::never())?;
+    eventually("the only watch is in use", || {
+        let resources = cluster.status(0).ok()?.resources;
+        resources.into_iter().find(|usage| usage.name == "watches" && usage.used == 1)
+    })?;
+    // The rejection of the lock's watch usually arrives before the command starts.
+    let ended = run(locked(&cluster, 0, "1h", "exec sleep 100"), b"")?;
+    let status = if ended.stderr.contains("ended the command") { 3 } else { 4 };
+    ensure!(ended.status == status, "{ended:?}");
     Ok(())
 }
 

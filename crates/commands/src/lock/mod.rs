@@ -173,7 +173,7 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
                 Some(Ended::BySignals) => "and ended the command",
                 Some(Ended::Late) => "and could not end the command, which has exited since",
             };
-            Err(Failure::LockLost { outcome, why })
+            Err(Failure::LockLost { has_started: ended.is_some(), outcome, why })
         }
     }
 }

@@ -47,6 +47,8 @@ struct Supervisor<'a> {
     /// The lock's deadline from which `schedule` was computed, or `None` before the first check.
     deadline: Option<Instant>,
     schedule: Schedule,
+    /// Whether the command's process has been allowed to execute the command.
+    has_started: bool,
     /// The last signal that has asked the job to end.
     interruption: Option<Signal>,
     /// Whether this process has received SIGINT while it had the terminal.
@@ -77,6 +79,7 @@ pub(super) fn run(
         claim,
         deadline: None,
         schedule,
+        has_started: false,
         interruption: None,
         has_ctrl_c: false,
     };
@@ -86,6 +89,11 @@ pub(super) fn run(
 impl Supervisor<'_> {
     fn run(&mut self, events: &Receiver<Event>) -> Ending {
         let mut result = self.supervise_command(events);
+        if let Err(why) = &result
+            && !self.has_started
+        {
+            return Ending::Lost(why.clone(), None);
+        }
         if let Ok(status) = result
             && self.interruption.is_none()
         {
@@ -124,7 +132,10 @@ impl Supervisor<'_> {
             self.check_lock()?;
             match change {
                 Some(Change::Exited(status)) => return Ok(status),
-                _ if should_continue => self.terminal.continue_command(),
+                _ if should_continue => {
+                    self.has_started = true;
+                    self.terminal.continue_command();
+                }
                 Some(Change::Stopped(signal)) => {
                     should_continue = self.terminal.on_command_stopped(signal);
                     continue;

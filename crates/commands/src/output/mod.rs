@@ -309,7 +309,7 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
             (4, if error.is_definite() { error.code() } else { "timed_out" })
         }
         Failure::LockHeld(_) => (1, "lock_held"),
-        Failure::LockLost { .. } => (3, "lock_lost"),
+        Failure::LockLost { has_started, .. } => (if *has_started { 3 } else { 4 }, "lock_lost"),
         Failure::Supervision(_) => (4, "process"),
         Failure::NoMajority { .. } => (4, "no_leader"),
         Failure::GoalNotReached(_) => (1, "timed_out"),
