@@ -371,6 +371,8 @@ fn registration_under_the_name_blocks_and_is_named_but_does_not_lead() -> Result
     let observer = Background::kv(&cluster, 0, "elect services/web --observe")?;
     let refused = kv(&cluster, 0, "lock services/web --no-wait -- true")?;
     ensure!(refused.status == 1 && refused.stderr.contains("services/web/1"), "{refused:?}");
+    let waited = kv(&cluster, 0, "lock services/web --wait 500ms -- true")?;
+    ensure!(waited.stderr.matches("services/web/1").count() == 1, "{waited:?}");
     let mut candidate = Background::kv(&cluster, 0, "elect services/web elected -- head -n 1")?;
     candidate.expect_on_stderr("services/web/1")?;
     ensure!(client.leader("services/web")?.value.is_none());

@@ -1,7 +1,9 @@
 //! The commands for transactions, watches, leases, elections and the history.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
@@ -259,8 +261,13 @@ impl Runner<'_> {
     }
 }
 
-/// Names a key that blocks `lock` or `elect`, although it does not look like a contender's.
+/// Names a key that blocks `lock` or `elect`, although it does not look like a contender's. Names
+/// each key once, however often this process joins the queue.
 pub(super) fn note_custom_contender(key: &[u8]) {
+    static NAMED: Mutex<BTreeSet<Vec<u8>>> = Mutex::new(BTreeSet::new());
+    if NAMED.lock().is_ok_and(|mut named| !named.insert(key.to_vec())) {
+        return;
+    }
     print_error(format_args!(
         "kv_client: note: the key {} is ahead in the queue, because it has a lease. If it is not \
          meant to contend, choose another name for the lock or election",

@@ -233,9 +233,10 @@ impl Contender {
         &self.standing
     }
 
-    /// Returns the key of a [custom](lock_name) contender that the last read has found ahead.
+    /// Returns the key of a [custom](lock_name) contender that the last read has found ahead,
+    /// as long as this contender waits.
     pub(crate) fn custom_key(&self) -> Option<&Bytes> {
-        self.custom_key.as_ref()
+        self.custom_key.as_ref().filter(|_| self.is_waiting())
     }
 
     /// Returns the id of the call whose result must be passed to [`follow`](Self::follow).

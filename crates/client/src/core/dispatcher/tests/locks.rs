@@ -287,3 +287,14 @@ fn holder_past_its_deadline_keeps_its_lease_until_it_is_asked_and_then_blames_th
     assert_eq!(*contender.standing(), Standing::Lost(LockLoss::NotRenewed));
     assert!(!renews(&script));
 }
+
+#[test]
+fn holder_has_no_custom_key_ahead_after_a_handover_without_a_read() {
+    let (mut script, mut node, mut contender) = join(SHUFFLED);
+    for key in 0..KEYS - 1 {
+        assert!(contender.custom_key().is_some());
+        node.delete(key, false);
+        serve_all(&mut script, &mut node, &mut contender);
+    }
+    assert_eq!((contender.standing(), contender.custom_key()), (&Standing::Holding, None));
+}
