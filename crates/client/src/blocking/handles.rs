@@ -9,7 +9,7 @@ use kvstore_protocol::client::{Compare, KeyValue, RangeResult};
 
 use super::Client;
 use crate::core::dispatcher::LockLoss;
-use crate::core::{Changes, Reply, Result};
+use crate::core::{Changes, Error, Reply, Result};
 use crate::operations::{
     AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, MirrorSnapshot,
 };
@@ -175,6 +175,12 @@ impl Lock {
     #[must_use]
     pub fn loss(&self) -> Option<LockLoss> {
         self.0.loss()
+    }
+
+    /// Returns why the latest renewal was rejected, if it was. See [`AsyncLock::renewal_error`].
+    #[must_use]
+    pub fn renewal_error(&self) -> Option<Error> {
+        self.0.renewal_error()
     }
 
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is.

@@ -43,6 +43,13 @@ pub struct LeaseStatus {
     pub error: Option<Error>,
 }
 
+impl LeaseStatus {
+    /// Returns the error of the latest renewal, unless it is transient.
+    pub(crate) fn rejection(&self) -> Option<Error> {
+        self.error.clone().filter(|error| !error.is_transient())
+    }
+}
+
 #[derive(Debug)]
 struct KeptLease {
     id: LeaseId,

@@ -374,6 +374,15 @@ impl AsyncLock {
         })
     }
 
+    /// Returns the error of the latest renewal, unless it is [transient](Error::is_transient). The
+    /// lock is still held until its deadline, and is then lost with this error unless a later
+    /// renewal succeeds.
+    #[must_use]
+    pub fn renewal_error(&self) -> Option<Error> {
+        let Queued { client, renewal, .. } = &self.queued;
+        client.shared().lock().driver.dispatcher.leases.status(*renewal).rejection()
+    }
+
     /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX`
     /// waits forever.
     pub async fn wait_lost(&self, timeout: Duration) -> bool {

@@ -218,5 +218,6 @@ impl Supervisor<'_> {
 
 /// Returns why `lock` cannot be relied on. If it is not lost yet, its schedule has run out.
 fn loss_reason(lock: &Lock) -> String {
-    lock.loss().unwrap_or(LockLoss::NotRenewed).to_string()
+    let rejection = || lock.renewal_error().map(LockLoss::Failed);
+    lock.loss().or_else(rejection).unwrap_or(LockLoss::NotRenewed).to_string()
 }

@@ -149,7 +149,7 @@ pub enum LockLoss {
     /// The holder's key has left the queue before the lock's deadline.
     #[error("its key was deleted or its lease was revoked")]
     Removed,
-    /// The lock's deadline has passed.
+    /// The lock's deadline has passed, and no node has rejected the latest renewal.
     #[error("its lease could not be renewed in time")]
     NotRenewed,
     /// The client can no longer watch the key or renew the lease, for example because it has lost a
@@ -282,10 +282,10 @@ impl Contender {
     }
 
     fn lose(&mut self, dispatcher: &mut Dispatcher, now: Instant, error: Error) {
-        let deadline = dispatcher.leases.status(self.renewal).deadline;
+        let lease = dispatcher.leases.status(self.renewal);
         self.standing = Standing::Lost(match error {
-            Error::LockLost if now < deadline => LockLoss::Removed,
-            Error::LockLost => LockLoss::NotRenewed,
+            Error::LockLost if now < lease.deadline => LockLoss::Removed,
+            Error::LockLost => lease.rejection().map_or(LockLoss::NotRenewed, LockLoss::Failed),
             error => LockLoss::Failed(error),
         });
         self.stop(dispatcher);

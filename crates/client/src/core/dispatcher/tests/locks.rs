@@ -13,6 +13,7 @@ use kvstore_protocol::client::{
 };
 
 use super::*;
+use crate::core::Rejection;
 use crate::core::dispatcher::locks::{Contender, LockLoss, LockRequest, Standing};
 
 /// The number of keys in the queue, which is too long for the contender to follow at first. The last
@@ -297,4 +298,21 @@ fn holder_has_no_custom_key_ahead_after_a_handover_without_a_read() {
         serve_all(&mut script, &mut node, &mut contender);
     }
     assert_eq!((contender.standing(), contender.custom_key()), (&Standing::Holding, None));
+}
+
+#[test]
+fn holder_whose_renewal_is_rejected_holds_until_its_deadline_and_then_blames_the_rejection() {
+    let (mut script, mut node, mut contender) = join(RISING);
+    (0..KEYS - 1).for_each(|key| node.delete(key, false));
+    serve_all(&mut script, &mut node, &mut contender);
+    script.advance(30_000);
+    let error = Rejection::Invalid.error("this lease may not be renewed");
+    let leases = &mut script.dispatcher.leases;
+    let (renewal, ..) = leases.next_call(script.now, || CallId(999)).unwrap();
+    leases.on_finished(renewal, script.now, Err(error.clone()));
+    for expected in [Standing::Holding, Standing::Lost(LockLoss::Failed(error))] {
+        contender.advance(&mut script.dispatcher, script.now);
+        assert_eq!(*contender.standing(), expected);
+        script.advance(30_000);
+    }
 }
