@@ -50,7 +50,7 @@ the form library:<32 hex digits> belongs to an ephemeral session, which the clus
 minutes after its last write. Any other id names a session that is kept until `session close`.
 
 Arguments after `--` are taken literally: kv_client put -- -k - stores a dash. Put `--` before \
-keys and values that come from variables.
+keys and values that come from variables. In `lock` and `elect`, `--` starts the command instead.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
 of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
@@ -383,9 +383,30 @@ mod tests {
             "put|k|--valu=secret",
             "cas|--absent|k|secret|-secret",
             "elect|name|-secret",
+            "put|k|--aB3xK9-secretTOKEN",
+            "put|k|--secret0=",
+            "cas|k|old|--my-secret-word",
+            "elect|name|--my-secret-word|--|true",
         ] {
             let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
             assert!(!error.contains("secret"), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn double_dash_is_advised_only_where_it_starts_the_operands() {
+        for (line, is_advised) in [
+            ("put|k|--c2VjcmV0=", true),
+            ("get|--nightly=1", true),
+            ("lock|--nightly|--|true", false),
+            ("lock|job|--ttll|1s|--|true", false),
+            ("lock|-h|--|true", false),
+            ("elect|e|--node-a|--|true", false),
+            ("elect|p|v|--wait|1s|--|true", false),
+        ] {
+            let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
+            assert_eq!(error.contains("put `--`"), is_advised, "{line}: {error}");
+            assert!(!error.contains("'-- "), "{line}: {error}");
         }
     }
 

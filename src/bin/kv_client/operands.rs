@@ -35,15 +35,47 @@ pub(crate) fn parse(command: &Command, words: &[OsString]) -> Result<ArgMatches,
             *word = "0".into();
         }
     }
+    let advice = if subcommand.get_positionals().any(Arg::is_last_set) {
+        "an operand before `--` must not look like an option"
+    } else {
+        "put `--` before keys and values that start with a dash"
+    };
     match command.clone().try_get_matches_from(masked) {
         Ok(_) => permissive.try_get_matches_from(words),
         // The help would exit with 0, which a script would take for the command's success.
         Err(help) if !help.use_stderr() && !is_only_help => Err(clap::Error::raw(
             ErrorKind::ArgumentConflict,
-            "-h and --help take no operands: remove those, or put `--` before your keys and values",
+            format!("-h and --help take no operands, so remove those; {advice}"),
         )),
-        Err(error) => Err(error),
+        Err(error) if is_surplus(&error, words) => Err(error),
+        Err(error) => Err(reword_unknown_option(&error, subcommand, advice).unwrap_or(error)),
     }
+}
+
+/// Returns a replacement for `error` if it rejects an unknown option that may be data for `command`.
+/// clap would repeat a value, and its advice omits everything after a `=`.
+fn reword_unknown_option(
+    error: &clap::Error,
+    command: &Command,
+    advice: &str,
+) -> Option<clap::Error> {
+    let data = command.get_positionals().filter(|it| it.is_allow_negative_numbers_set()).count();
+    if error.kind() != ErrorKind::UnknownArgument || data == 0 {
+        return None;
+    }
+    let rejected = error.get(ContextKind::InvalidArg)?.to_string();
+    let is_plain = rejected.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
+    let message = match error.get(ContextKind::SuggestedArg) {
+        Some(similar) if is_plain => {
+            format!(
+                "unexpected argument '{rejected}' found; a similar argument exists: '{similar}'"
+            )
+        }
+        // The first operand is a key or a name. Any further one is a value, which may be a secret.
+        _ if data == 1 => format!("unexpected argument '{rejected}' found; {advice}"),
+        _ => format!("there is an unknown option; {advice}"),
+    };
+    Some(clap::Error::raw(ErrorKind::UnknownArgument, message))
 }
 
 /// Returns whether `error` is about an operand that the command has no place for.
