@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use kvstore_core::types::{ClusterId, LogIndex, Term};
+use kvstore_core::types::{ClusterId, LogIndex, Revision, Term};
 use kvstore_storage::{BackupError, SnapshotCheck, SnapshotFileError};
 use kvstore_store::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, SessionLimits, SnapshotError, SnapshotReader,
@@ -26,6 +26,8 @@ pub struct BackupFile {
     pub term: Term,
     /// The data.
     pub state: StateMachine,
+    /// The revision at which the file was taken. See [`EtcdSnapshot::revision`].
+    pub revision: Revision,
     /// The term and index of the last entry of `cluster` that the file includes, if it says so.
     pub last_entry: Option<(Term, LogIndex)>,
     /// Whether the file is in etcd's format, and not a node's snapshot.
@@ -71,12 +73,14 @@ impl BackupFile {
         }
         let snapshot = EtcdSnapshot::read(to_file(&mut input)?)?;
         let warnings = snapshot.warnings();
-        let EtcdSnapshot { cluster, last_entry, state, file_bytes, has_checksum, .. } = snapshot;
+        let EtcdSnapshot { cluster, last_entry, state, revision, file_bytes, has_checksum, .. } =
+            snapshot;
         anyhow::ensure!(has_checksum || skip_hash_check, EtcdSnapshotError::NoChecksum);
         Ok(Self {
             cluster,
             term: Term(1),
             state,
+            revision,
             last_entry,
             is_etcd_format: true,
             file_bytes,
@@ -94,10 +98,12 @@ impl BackupFile {
             }
         }
         let (snapshot, id) = check.finish()?;
+        let state = reader.finish_at(snapshot.index)?;
         Ok(Self {
             cluster: snapshot.configuration.cluster,
             term: snapshot.term,
-            state: reader.finish_at(snapshot.index)?,
+            revision: state.revision(),
+            state,
             last_entry: Some((snapshot.term, snapshot.index)),
             is_etcd_format: false,
             file_bytes: id.bytes,

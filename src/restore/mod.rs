@@ -42,14 +42,16 @@ pub enum SourceError {
     NothingLeft(Damage),
     /// The new cluster would start at a revision that the old one has already used.
     #[error(
-        "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing \
-         was restored. Check this machine's clock"
+        "the data is at revision {old}, so the new cluster cannot start at revision {new}, which is \
+         below {lowest}. Nothing was restored. Check this machine's clock"
     )]
     Revision {
         /// The revision of the data.
         old: Revision,
         /// The revision at which the new cluster would start.
         new: Revision,
+        /// The lowest revision at which it can start.
+        lowest: Revision,
     },
 }
 
@@ -59,6 +61,8 @@ pub struct Source {
     cluster: ClusterId,
     term: Term,
     state: StateMachine,
+    /// The revision at which the data was taken. That of `state` can be higher.
+    revision: Revision,
     /// What kind of source it is, and how complete.
     pub origin: Origin,
 }
@@ -85,8 +89,9 @@ pub enum Origin {
 }
 
 impl From<BackupFile> for Source {
-    fn from(BackupFile { cluster, term, state, is_etcd_format, warnings, .. }: BackupFile) -> Self {
-        Self { cluster, term, state, origin: Origin::File { is_etcd_format, warnings } }
+    fn from(file: BackupFile) -> Self {
+        let BackupFile { cluster, term, state, revision, is_etcd_format, warnings, .. } = file;
+        Self { cluster, term, state, revision, origin: Origin::File { is_etcd_format, warnings } }
     }
 }
 
@@ -127,7 +132,7 @@ impl Source {
             Some(loss) => return Err(SourceError::NeedsConsent(loss).into()),
             None => Origin::WholeLog { last_entry: (term, index), damage: first_damage },
         };
-        Ok(Self { cluster: state.cluster(), term, state, origin })
+        Ok(Self { cluster: state.cluster(), term, revision: state.revision(), state, origin })
     }
 
     /// Returns the data.
@@ -149,8 +154,9 @@ impl Source {
         revision: Option<Revision>,
     ) -> anyhow::Result<Revision> {
         let now = SystemTime::UNIX_EPOCH + Clock::unix_time();
-        let (old, new) = (self.state.revision(), revision.unwrap_or_else(|| revision_at(now)));
-        anyhow::ensure!(old < new, SourceError::Revision { old, new });
+        let (old, new) = (self.revision, revision.unwrap_or_else(|| revision_at(now)));
+        let lowest = self.state.revision().next();
+        anyhow::ensure!(lowest <= new, SourceError::Revision { old, new, lowest });
         let cluster = self.cluster.restored(rand::random());
         reject_directories_in(&config.data_dir).map_err(RestoreError::from)?;
         let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };

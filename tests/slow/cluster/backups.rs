@@ -147,8 +147,9 @@ fn backup_from_a_follower_under_load_has_all_earlier_writes() -> Result<()> {
     ensure!(found.status == 0 && found.json()["format"] == "etcd", "{found:?}");
     ensure!(
         found.json()["revision"].as_u64()
-            > Some(before["revision"].as_u64().context("a revision")?)
+            >= Some(before["revision"].as_u64().context("a revision")?)
     );
+    ensure!(found.json()["revision"] == made.json()["revision"], "{found:?} after {made:?}");
     ensure!(found.json()["keys"].as_u64() >= Some(101), "{found:?}");
     ensure!(!cluster.directory().join("all.backup.kvstore.part").exists());
     Ok(())

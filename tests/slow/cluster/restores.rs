@@ -366,6 +366,8 @@ fn restore_starts_at_a_given_revision_and_never_below_the_backup() -> Result<()>
             "{rejected:?}"
         );
     }
+    let rejected = restore_at(&cluster, 1)?;
+    ensure!(rejected.stderr.contains(&format!("is at revision {},", 1_u64 << 60)), "{rejected:?}");
     ensure!(restore_at(&cluster, (1 << 60) + 2)?.status == 0);
     Ok(())
 }

@@ -82,6 +82,9 @@ pub struct EtcdSnapshot {
     /// The keys, leases and users at etcd's revision, without history, and the sessions if kvstore
     /// has stored any. Each lease has its whole TTL left.
     pub state: StateMachine,
+    /// The revision at which the file was taken. In a backup of kvstore, it is one below that of
+    /// `state`, because the file claims a compaction at an extra, empty revision.
+    pub revision: Revision,
     /// The cluster of kvstore that the data comes from, or 0 if the file names none.
     pub cluster: ClusterId,
     /// The term and index of the last entry of that cluster's log that the data includes, unless
@@ -179,6 +182,9 @@ impl EtcdSnapshot {
         // A bump writes an empty record, and schedules a compaction at it. Our backups end with an
         // empty record too, but their compaction is later and has finished.
         let is_bumped = index.final_empty_record == Some(compacted) && finished < compacted;
+        let is_backup =
+            |last: &Revision| last.next() == compacted && applied_index == APPLIED_INDEX;
+        let revision = index.final_empty_record.filter(is_backup).unwrap_or(index.revision);
         let (sessions, cluster_time) = sessions::read(&mut database, session_bucket)?;
         let mut builder = StateBuilder::with_sessions(index.revision, sessions, cluster_time);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
@@ -208,6 +214,7 @@ impl EtcdSnapshot {
         }
         Ok(Self {
             state,
+            revision,
             cluster,
             last_entry: last_entry.filter(|_| applied_index == APPLIED_INDEX),
             file_bytes,

@@ -175,7 +175,7 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     let summary = inspect(&from_kvstore, b"")?.json();
     assert_eq!(
         (&summary["revision"], &summary["keys"]),
-        (&(last_revision + 1).into(), &(keys + 3).into())
+        (&last_revision.into(), &(keys + 3).into())
     );
 
     let etcd = restore_etcd(&from_kvstore)?;

@@ -47,7 +47,7 @@ pub(super) fn json(backup: &BackupFile, path: &Path) -> Value {
         "whole": true,
         "format": format_name(backup),
         "cluster": cluster_name(backup),
-        "revision": backup.state.revision().0,
+        "revision": backup.revision.0,
         "last_term": backup.last_entry.map(|(term, _)| term.0),
         "last_index": backup.last_entry.map(|(_, index)| index.0),
         "size_bytes": backup.file_bytes,
@@ -62,7 +62,7 @@ pub(super) fn print(backup: &BackupFile, path: &Path, out: &mut impl Write) -> i
     let facts = [
         ("file", path.display().to_string()),
         ("format", format_name(backup).to_owned()),
-        ("revision", backup.state.revision().to_string()),
+        ("revision", backup.revision.to_string()),
         ("bytes", backup.file_bytes.to_string()),
         ("keys", backup.state.key_count().to_string()),
         ("leases", backup.state.leases().len().to_string()),

@@ -57,6 +57,7 @@ fn backup_needs_no_disk_space_and_holds_the_state_at_its_start() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..40);
     let hash = world.node(0).state().hash_at(Revision(0), &mut 0);
+    let revision = world.node(0).state().revision();
     let on_disk = world.snapshot_index(0);
     world.free[0].set(0);
     let id = begin(&mut world, 10);
@@ -79,6 +80,7 @@ fn backup_needs_no_disk_space_and_holds_the_state_at_its_start() {
     }
     let backup = EtcdSnapshot::read(Cursor::new(file)).unwrap();
     assert!(backup.has_checksum);
+    assert_eq!(backup.revision, revision);
     assert_eq!(backup.state.hash_at(Revision(0), &mut 0), hash);
     assert_eq!(backup.cluster, world.node(0).state().cluster());
 }
