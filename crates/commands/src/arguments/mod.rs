@@ -152,8 +152,8 @@ pub(crate) enum ClientCommand {
     },
     /// Compare and set a key
     ///
-    /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist. The key keeps
-    /// its lease.
+    /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist. From cluster
+    /// version 0.6 on, the key keeps its lease.
     #[command(override_usage = "kv_client cas KEY OLD NEW\n       \
                                 kv_client cas --absent KEY NEW")]
     Cas(Cas),
