@@ -22,8 +22,9 @@ pub fn of(status: &NodeStatus) -> Vec<Warning> {
     for (name, unit) in [("named_sessions", "sessions"), ("named_kept_bytes", "bytes")] {
         let usage = status.resources.iter().find(|usage| usage.name == name);
         if let Some(usage) = usage.filter(|usage| usage.used >= usage.limit - usage.limit / 4) {
+            let share = if usage.used >= usage.limit { "all" } else { "over three quarters" };
             let message = format!(
-                "the named sessions use over three quarters of their limit of {} {unit}: \
+                "the named sessions use {share} of their limit of {} {unit}: \
                  {NAMED_SESSIONS_ADVICE}{SESSIONS_HINT}",
                 usage.limit
             );

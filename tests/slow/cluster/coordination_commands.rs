@@ -445,6 +445,7 @@ fn full_table_of_named_sessions_is_announced_and_its_error_has_the_cure() -> Res
         let id = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
         client.with_write_id(id).add("invoices", 1)?;
     }
+    ensure!(kv(&cluster, 0, "status")?.text().contains("sessions use all of their limit"));
     let next = "add|invoices|1|--client-id|next|--seq|1";
     let error = expect(&cluster, next, 4, &json!({ "error": "no_space" }))?;
     ensure!(error.to_string().contains("kv_client session close ID"), "{error}");
