@@ -35,6 +35,8 @@ const MAX_DOWNLOADS: usize = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
+/// How long a download whose connection has closed may resume before a new one can replace it.
+const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 
 enum Stage {
     /// A background job has the encoder.
@@ -54,8 +56,8 @@ struct Download {
     position: Option<(ExportId, Range<u64>)>,
     /// The request that waits for a chunk, with the chunk's offset.
     request: Option<(Waiter, u64)>,
-    /// When the download began, last sent a chunk, or lost its waiting request to a closed
-    /// connection. `None` stands for the current turn.
+    /// When the download began, last sent a chunk, or lost its connection.
+    /// `None` stands for the current turn.
     used_at: Option<Instant>,
     /// Whether memory has been short during this download. If so, no other download can begin
     /// unless this one is idle.
@@ -146,13 +148,7 @@ impl Downloads {
         state: &StateMachine,
         storage: &mut Storage,
     ) -> RequestResult {
-        // A download may resume on another connection, but more often its client has exited.
-        if self.check_capacity(now, waiter.account).is_err() {
-            for download in &mut self.running {
-                download.is_ended |= download.client.is_none();
-            }
-        }
-        self.check_capacity(now, waiter.account)?;
+        self.free_capacity(now, waiter.account)?;
         let number = self.exports_begun;
         self.exports_begun += 1;
         let chunk_bytes = self.chunk_bytes;
@@ -192,6 +188,27 @@ impl Downloads {
             dropped_bytes: state.changes().dropped_bytes(),
         });
         Ok(())
+    }
+
+    /// Ends abandoned downloads, those of `account` first, until another download of `account` can
+    /// begin. Fails, and ends none, if that is not enough.
+    fn free_capacity(&mut self, now: Instant, account: Account) -> RequestResult {
+        let all = 0..self.running.len();
+        let mut abandoned = Vec::from_iter(all.filter(|at| self.running[*at].is_abandoned(now)));
+        abandoned.sort_by_key(|at| self.running[*at].account != account);
+        for at in &abandoned {
+            if self.check_capacity(now, account).is_ok() {
+                break;
+            }
+            self.running[*at].is_ended = true;
+        }
+        let result = self.check_capacity(now, account);
+        if result.is_err() {
+            for at in abandoned {
+                self.running[at].is_ended = false;
+            }
+        }
+        result
     }
 
     /// Fails unless there is a slot and memory for another download of `account`.
@@ -252,8 +269,9 @@ impl Downloads {
 
     pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         for download in &mut self.running {
-            download.client.take_if(|latest| *latest == client);
-            if download.request.take_if(|(waiter, _)| waiter.client == client).is_some() {
+            if download.client.take_if(|latest| *latest == client).is_some() {
+                // A waiting request is always from the latest connection.
+                download.request = None;
                 download.used_at = None;
                 // A client that has not received the first chunk does not know the export's id, and
                 // so cannot resume it.
@@ -350,6 +368,11 @@ impl Download {
             Some(used_at) if self.request.is_none() => now.since(used_at),
             _ => Duration::ZERO,
         }
+    }
+
+    /// Returns whether the download is still open, although its client has probably exited.
+    fn is_abandoned(&self, now: Instant) -> bool {
+        !self.is_ended && self.client.is_none() && self.pause(now) >= RECONNECT_GRACE
     }
 
     /// Serves the pending request as far as possible. Returns `None` if the download has ended.

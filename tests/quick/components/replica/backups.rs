@@ -100,12 +100,18 @@ fn chunk_reports_the_revision_of_its_file_and_not_of_later_writes() {
 #[test]
 fn backup_whose_connection_has_closed_gives_way_to_a_new_one_at_the_limit() {
     let mut world = World::bootstrapped_with(1, TINY);
-    let [moved, abandoned, ..] = [10, 11, 12, 13].map(|client| begin(&mut world, client));
+    let [moved, abandoned, spared, _] = [10, 11, 12, 13].map(|client| begin(&mut world, client));
     world.node(0).on_client_gone(ClientConnection(10));
     assert!(continues(&mut world, 20, moved, 0));
     assert!(is_busy(&ask_on(&mut world, 14, ExportStep::Begin)));
+    // The grace counts from the close of the connection, and not from the last request.
+    world.pass(3_000);
     world.node(0).on_client_gone(ClientConnection(11));
-    begin(&mut world, 14);
+    world.node(0).on_client_gone(ClientConnection(12));
+    assert!(is_busy(&ask_on(&mut world, 15, ExportStep::Begin)));
+    world.pass(3_000);
+    begin(&mut world, 16);
+    assert!(continues(&mut world, 22, spared, 0));
     assert!(continues(&mut world, 20, moved, 0) && !continues(&mut world, 21, abandoned, 0));
 }
 
