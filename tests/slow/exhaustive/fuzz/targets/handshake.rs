@@ -339,7 +339,7 @@ impl Heard {
             Inbound::JoinRequest(_) => {
                 assert!(is_bootstrapped, "only a member receives join requests")
             }
-            Inbound::Removed(_) | Inbound::Unfit(_) => {
+            Inbound::Removed(_) | Inbound::Unfit(_) | Inbound::Diverged(..) => {
                 assert!(is_bootstrapped, "only members can stop a node")
             }
             Inbound::LinkDown(node) => {
