@@ -96,3 +96,27 @@ impl State {
         (condition, text)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `/livez` fails with the reason of `/readyz`, so it would pass without one.
+    #[test]
+    fn state_that_needs_a_restart_or_redirects_writes_is_not_ready() {
+        for (state, row) in TABLE {
+            let is_unusable = row.needs_restart || row.withholds.contains(&Permission::Write);
+            assert!(!is_unusable || row.not_ready.is_some(), "{state:?}");
+        }
+    }
+
+    #[test]
+    fn state_that_an_operator_sees_has_a_text_of_its_own() {
+        let facts = Facts::default();
+        for (state, row) in TABLE {
+            let is_seen =
+                row.warning.is_some() || row.exits || *row.condition != Condition::Starting;
+            assert!(!is_seen || state.text(&facts) != State::NoLeader.text(&facts), "{state:?}");
+        }
+    }
+}

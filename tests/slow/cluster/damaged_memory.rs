@@ -79,6 +79,13 @@ fn only_node_with_a_flipped_bit_is_not_ready_and_raises_the_alarm() -> Result<()
     ensure!(page(cluster.port(0), "/readyz")? == (503, "quarantined".to_owned()));
     ensure!(page(cluster.port(0), "/livez")? == (503, "quarantined".to_owned()));
     ensure!(page(cluster.port(0), "/metrics")?.1.contains("\nkvstore_corruption_alarm 1\n"));
+
+    // The files are intact, so the restart that `/livez` asks for repairs the node.
+    cluster.signal(0, Signal::TERM)?;
+    cluster.wait_for_exit(0)?;
+    cluster.start(0)?;
+    ensure!(kv(&cluster, 0, "get key")?.text().trim_end() == VALUE);
+    ensure!(page(cluster.port(0), "/livez")? == (200, "ok".to_owned()));
     Ok(())
 }
 

@@ -53,3 +53,4 @@ mod trust;
 mod unauthenticated;
 mod unusable;
 mod users;
+mod verdicts;

@@ -47,7 +47,7 @@ pub(crate) fn exchange(cluster: &Cluster, node: usize, copy: &Path) -> Result<()
 
 /// Copies the directory of `node` while it is down, lets the node store one more write, and then
 /// puts the old copy back.
-fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
+pub(crate) fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     let old = cluster.directory().join("old");
     kill(cluster, node)?;
     copy(&cluster.data(node), &old)?;
@@ -228,8 +228,9 @@ fn only_voter_with_a_new_host_name_is_not_mistaken_for_a_clone() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<()> {
+/// Returns a cluster that has grown from one node to three. Node 1 is down, and its directory is a
+/// copy from before that, in which `key` is `old`.
+pub(crate) fn grown_with_old_first_node() -> Result<Cluster> {
     let mut cluster = Cluster::new(program(), 3, |node, ports| {
         with_options(list_of_others(node, &ports[..1]), &CALM)
     })?;
@@ -247,7 +248,12 @@ fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<
     wait_until_rejected(&cluster, 0)?;
     kill(&mut cluster, 0)?;
     exchange(&cluster, 0, &old)?;
+    Ok(cluster)
+}
 
+#[test]
+fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<()> {
+    let mut cluster = grown_with_old_first_node()?;
     let mut asking = cluster.command(0);
     asking.args(["--peers", &cluster.endpoint(1)]);
     let since = Instant::now();

@@ -4,6 +4,7 @@ mod cluster;
 mod guest;
 mod host;
 mod lone;
+mod verdicts;
 
 use std::process::Command;
 

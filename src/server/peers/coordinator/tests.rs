@@ -412,7 +412,7 @@ fn non_member_wrong_incarnation_duplicate_id_and_wrong_cluster_are_rejected() {
     );
     let other = PeerHello { incarnation: Incarnation(7), ..hello(2, 1) };
     assert_eq!(rejected(other.clone()), RejectReason::Removed);
-    assert_eq!(rejected(PeerHello { cluster: None, ..other }), RejectReason::Removed);
+    assert_eq!(rejected(PeerHello { cluster: None, ..other }), RejectReason::TakenId);
     assert_eq!(rejected(PeerHello { node: NodeId(1), ..hello(2, 1) }), RejectReason::DuplicateId);
     let elsewhere = PeerHello { cluster: Some(ClusterId(8)), ..hello(2, 1) };
     assert_eq!(rejected(elsewhere), RejectReason::WrongCluster);

@@ -142,7 +142,7 @@ fn forged_peer_hellos_are_rejected() -> Result<()> {
             (4, ours, RejectReason::Removed),
             (u64::MAX, None, RejectReason::Removed),
             (2, other, RejectReason::WrongCluster),
-            (2, None, RejectReason::Removed),
+            (2, None, RejectReason::TakenId),
             (0, ours, RejectReason::Malformed),
         ] {
             let mut raw =
