@@ -51,6 +51,7 @@ mod etcd_layout;
 mod replica;
 mod restore;
 mod server;
+mod verdict;
 
 #[doc(inline)]
 pub use kvstore_client as client;
@@ -58,9 +59,9 @@ pub use kvstore_client as client;
 #[cfg(feature = "certificates")]
 pub use self::embed::{CertificateError, CertificateRequest};
 pub use self::embed::{EmbeddedNode, NodeError, NodeErrorKind, NodeOptions, Restore, Restored};
-pub use self::replica::Condition;
 pub use self::server::config::NodeTls;
 pub use self::server::{Ending, NodeState};
+pub use self::verdict::Condition;
 
 /// **Not stable.** The node itself, for this project's programs and tests. Any release may change it.
 pub mod unstable {
@@ -84,5 +85,10 @@ pub mod unstable {
     /// The event loop.
     pub mod server {
         pub use crate::server::*;
+    }
+
+    /// The states of a node, and what follows from each.
+    pub mod verdict {
+        pub use crate::verdict::*;
     }
 }

@@ -8,8 +8,8 @@ use futures_channel::oneshot;
 use kvstore_core::time::{Clock, Instant};
 
 use super::error::{NodeError, NodeErrorKind};
-use crate::replica::State;
 use crate::server::{Control, Ending, Monitor, NodeState, Stop};
+use crate::verdict::State;
 
 /// The event loop counts as stuck if it has sent no metrics for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(20);

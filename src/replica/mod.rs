@@ -27,7 +27,6 @@
 //! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `memory/` | the budget for queues; freeing compacted changes and fragmented pages |
 //! | `time/` | timers, the cluster clock and session expiry |
-//! | `verdict/` | the table of the node's states, and what each permits and reports |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //! | `read_batch.rs` | the numbers with which the parts request read indexes from Raft |
 
@@ -46,7 +45,6 @@ mod space;
 mod time;
 mod transport;
 mod users;
-mod verdict;
 mod watches;
 
 pub use coordinator::{Replica, ReplicaOptions};
@@ -59,6 +57,5 @@ pub use snapshots::{SnapshotOptions, StateError, check_commands, state_of, whole
 pub use transport::{ClientConnection, Transport};
 pub(crate) use transport::{kind_and_key, reached_limit, resource_usage};
 pub use users::{UserOptions, hash_password};
-pub use verdict::{Condition, Denial, Facts, PeerEvidence, Permission, State, Verdict};
 pub use watches::WatchCounters;
 pub(crate) use watches::WatchId;

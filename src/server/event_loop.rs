@@ -30,7 +30,7 @@ use super::housekeeping::Housekeeping;
 use super::metrics::Activity;
 use super::node::Node;
 use super::startup::{LoadingResponder, RunError};
-use crate::replica::{Facts, State};
+use crate::verdict::{Facts, State};
 
 /// The poll token with which background threads wake the event loop. No connection or listener uses
 /// this value.

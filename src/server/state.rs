@@ -4,7 +4,7 @@ use std::fmt;
 
 use kvstore_core::types::NodeId;
 
-use crate::replica::{Condition, Facts, State};
+use crate::verdict::{Condition, Facts, State};
 
 /// What a node knew about itself at the end of its latest turn. Its `Display` form is a sentence for
 /// an operator, and may change.

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use kvstore_cli::{print_error, status_json, warnings, write_table};
 use kvstore_client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
-use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning};
+use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning, WarningKind};
 use serde_json::{Value, json};
 
 use crate::output::no_fields;
@@ -120,6 +120,13 @@ impl<'a> ClusterStatus<'a> {
                     "the nodes at {one} and {other} are both leaders: immediately stop every node \
                      that runs from a copied data directory"
                 ),
+                None if self
+                    .statuses()
+                    .flat_map(|it| &it.warnings)
+                    .any(|it| it.kind == WarningKind::Conflict) =>
+                {
+                    "no leader is known: follow the advice in the warnings".to_owned()
+                }
                 None => {
                     "no leader is known: a majority of the nodes must be running and able to reach \
                      each other"
@@ -257,7 +264,10 @@ impl<'a> ClusterStatus<'a> {
 /// text, so terminal escapes are removed.
 pub(crate) fn warning_lines(warnings: impl Iterator<Item = Warning>) -> Vec<String> {
     let line = |it: Warning| format!("WARNING: {}", it.message.replace(char::is_control, " "));
-    BTreeSet::from_iter(warnings).into_iter().map(line).collect()
+    let mut lines = Vec::from_iter(BTreeSet::from_iter(warnings).into_iter().map(line));
+    // Several members can report the same problem of their cluster.
+    lines.dedup();
+    lines
 }
 
 /// Returns the leader of the newest term, if any of these nodes knows it.

@@ -19,8 +19,8 @@ use crate::replica::leases::{self, Renewal};
 use crate::replica::requests::{Admission, KnownLeader, PendingRequest, Reachability};
 use crate::replica::transport::{Progress, Waiter};
 use crate::replica::users::is_checked_only_by_leader;
-use crate::replica::verdict::{Denial, Permission};
 use crate::replica::watches::NewWatch;
+use crate::verdict::{Denial, Permission};
 
 impl Replica {
     /// Serves a new request, or retries one that was parked (waiting for a leader).

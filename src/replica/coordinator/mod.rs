@@ -59,8 +59,8 @@ use super::space::Space;
 use super::time::{ClusterClock, SessionExpiry, Timers};
 use super::transport::Responses;
 use super::users::{Authentication, UserOptions};
-use super::verdict::PeerEvidence;
 use super::watches::Watches;
+use crate::verdict::PeerEvidence;
 
 /// The settings for creating a replica.
 #[derive(Clone, Debug)]

@@ -24,7 +24,7 @@ use kvstore_raft::Priority;
 use super::Replica;
 use crate::replica::requests::Place;
 use crate::replica::transport::Transport;
-use crate::replica::verdict::{Denial, Permission};
+use crate::verdict::{Denial, Permission};
 
 impl Replica {
     /// Checks the local state, advances the repair of any member, and reports to the other members.

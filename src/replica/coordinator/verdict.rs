@@ -7,7 +7,7 @@ use kvstore_store::StateMachine;
 use super::Replica;
 use crate::replica::membership::is_joining_in;
 use crate::replica::transport::Transport;
-use crate::replica::verdict::{Facts, PeerEvidence, Permission, State, Verdict};
+use crate::verdict::{Facts, PeerEvidence, Permission, State, Verdict};
 
 impl Replica {
     /// Starts to check in the background that the data directory is still at its path. Call it

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use kvstore_core::time::{Duration, Instant};
 
 use super::REPORT_PERIOD;
-use crate::replica::State;
 use crate::server::node::Node;
 use crate::server::state::{Monitor, NodeState};
+use crate::verdict::State;
 
 /// How long a busy node keeps a condition while its readiness does not change. Describing it takes
 /// too long for every turn.

@@ -16,7 +16,8 @@ use kvstore_tls::unix_now;
 use kvstore_wire::entry::{Configuration, Member};
 
 use super::{NodeRef, PeerMetrics};
-use crate::replica::{State, is_joining_in};
+use crate::replica::is_joining_in;
+use crate::verdict::State;
 
 /// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -153,7 +154,7 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let help = "1 while this node's data directory is deleted, moved or replaced, else 0.";
     let is_lost = node.replica.verdict(node.now).holds(State::DirectoryLost);
     out.gauge("data_directory_lost", help, u8::from(is_lost));
-    let help = "1 while this member's cluster and another one claim the same address, else 0.";
+    let help = "1 while this node finds an old copy, another history or another cluster, else 0.";
     let has_conflict = status.warnings.iter().any(|it| it.kind == WarningKind::Conflict);
     out.gauge("cluster_conflict", help, u8::from(has_conflict));
 }

@@ -83,15 +83,16 @@ const LAYERS: &[(&str, &str)] = &[
          kvstore_core::worker",
     ),
     ("kvstore_store", "kvstore_protocol kvstore_wire kvstore_core::time kvstore_core::types"),
+    ("kvstore::verdict", "kvstore_protocol"),
     (
         "kvstore::replica",
-        "kvstore_core kvstore_wire kvstore_timer_wheel kvstore_raft kvstore_protocol \
+        "kvstore::verdict kvstore_core kvstore_wire kvstore_timer_wheel kvstore_raft kvstore_protocol \
          kvstore_storage kvstore_store kvstore_process::histogram kvstore_process::slow_log \
          kvstore_process::LineLimit",
     ),
     (
         "kvstore::server",
-        "kvstore::replica kvstore_core kvstore_wire kvstore_timer_wheel kvstore_raft \
+        "kvstore::verdict kvstore::replica kvstore_core kvstore_wire kvstore_timer_wheel kvstore_raft \
          kvstore_protocol kvstore_tls kvstore_net kvstore_http \
          kvstore_storage kvstore_store kvstore_process kvstore_cli",
     ),
@@ -459,7 +460,9 @@ fn folders_of_peers_import_only_downwards_and_leave_io_to_the_driver() {
             let is_io =
                 ["kvstore", "kvstore_net", "kvstore_tls"].iter().any(|it| is_within(&target, it));
             assert!(
-                !is_io || target == "kvstore_net::ConnectionId",
+                !is_io
+                    || target == "kvstore_net::ConnectionId"
+                    || is_within(&target, "kvstore::verdict"),
                 "{file} uses {target}: move the code to driver/"
             );
         }

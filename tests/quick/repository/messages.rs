@@ -12,7 +12,7 @@ use crate::layers::sources;
 
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
 /// `kv_etcd`.
-const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
+const SHARED: &str = "crates/store/src src/verdict src/replica src/server crates/core/src crates/protocol/src \
      crates/raft/src crates/timer-wheel/src crates/wire/src crates/files/src \
      crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/api/src \
      etcd/gateway/src";

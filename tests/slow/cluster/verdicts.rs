@@ -1,4 +1,4 @@
-//! Brings real nodes into the states of `src/replica/verdict/table.rs`, checks that all their
+//! Brings real nodes into the states of `src/verdict/table.rs`, checks that all their
 //! reports agree, and follows the advice that they print.
 
 use std::fs;

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use kvstore_protocol::peer::JoinAccept;
 
 use super::*;
-use crate::replica::State;
 use crate::server::peers::dial_wait;
+use crate::verdict::State;
 
 #[test]
 fn nodes_started_in_sequence_are_bootstrapped_by_the_lowest_id() {

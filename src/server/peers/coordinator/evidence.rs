@@ -5,9 +5,9 @@ use kvstore_protocol::hello::RejectReason;
 use kvstore_wire::entry::Member;
 
 use super::Peers;
-use crate::replica::{Facts, PeerEvidence, State};
 use crate::server::peers::bootstrap::{Veto, WaitReason};
 use crate::server::peers::trust::CloneCheck;
+use crate::verdict::{Facts, PeerEvidence, State};
 
 /// How long an unverified rejection counts. A rejected node dials many times as often.
 const MEMORY: Duration = Duration::from_secs(1);
@@ -37,10 +37,12 @@ impl Peers {
         }
         if self.clone_check == CloneCheck::Confirmed {
             states.push(State::OldCopy);
+            facts.replacement = self.view.how_to_replace(self.view.local_id());
         }
-        if let Some(witness) = self.rivals.later_member(now) {
+        if let Some((id, address)) = self.rivals.later_member(now) {
             states.push(State::Superseded);
-            facts.witness.clone_from(witness);
+            facts.witness = format!("{} at {address}", self.view.label(*id));
+            facts.replacement = self.view.how_to_replace_at(self.view.local_id(), address);
         }
         if let Some(conflict) = self.rivals.other_cluster(now) {
             states.push(State::Conflict);
@@ -48,7 +50,6 @@ impl Peers {
         }
         if !self.view.has_leader {
             facts.missing = self.missing_addresses();
-            facts.replacement = self.view.how_to_replace(self.view.local_id());
             states.extend(self.why_without_leader(now, !facts.missing.is_empty()));
             states.extend(self.stranding(facts));
         }

@@ -21,7 +21,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 pub use self::guests::Guest;
-use crate::replica::State;
 use crate::server::peers::addresses::{AddressBook, Dialler, PeerEntry, ProbeResult};
 use crate::server::peers::bootstrap::{Discovery, Veto, WaitReason};
 use crate::server::peers::claims::Claim;
@@ -31,6 +30,7 @@ use crate::server::peers::identity::{
 };
 use crate::server::peers::links::LinkTable;
 use crate::server::peers::trust::{CloneCheck, RivalClusters, Witnesses, hello_checks};
+use crate::verdict::State;
 
 /// The number of terms in the history of a rejection, which must fit into the frame of a handshake.
 const HISTORY_TERMS: usize = 256;

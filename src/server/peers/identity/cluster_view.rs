@@ -105,10 +105,12 @@ impl ClusterView {
     /// Returns the commands that replace the member `id`, as a sentence to append to a message.
     pub(crate) fn how_to_replace(&self, id: NodeId) -> String {
         let latest = self.membership.configurations.last();
-        let others = latest.map_or_default(|latest| addresses_except(latest, id));
-        self.replacement_advice
-            .map(|advice| format!(". {}", advice(id, &others)))
-            .unwrap_or_default()
+        self.how_to_replace_at(id, &latest.map_or_default(|latest| addresses_except(latest, id)))
+    }
+
+    /// Returns the same sentence for a cluster whose other members are at the addresses `others`.
+    pub(crate) fn how_to_replace_at(&self, id: NodeId, others: &str) -> String {
+        self.replacement_advice.map_or_default(|advice| format!(". {}", advice(id, others)))
     }
 
     pub(crate) fn local_member(&self) -> Member {

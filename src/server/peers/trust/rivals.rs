@@ -5,6 +5,7 @@
 //! keep dialling.
 
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
 use kvstore_protocol::hello::PeerHello;
 
 use crate::server::peers::identity::ClusterView;
@@ -16,7 +17,7 @@ const MEMORY: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(crate) struct RivalClusters {
     other_cluster: Option<(Instant, String)>,
-    later_member: Option<(Instant, String)>,
+    later_member: Option<(Instant, (NodeId, String))>,
 }
 
 impl RivalClusters {
@@ -28,8 +29,7 @@ impl RivalClusters {
         if theirs != ours.cluster {
             self.on_other_cluster(now, view, &hello.advertise);
         } else if proves_later_members(view, hello) {
-            let witness = || format!("{} at {}", view.label(hello.node), hello.advertise);
-            renew(&mut self.later_member, now, witness);
+            renew(&mut self.later_member, now, || (hello.node, hello.advertise.clone()));
         }
     }
 
@@ -47,9 +47,9 @@ impl RivalClusters {
         });
     }
 
-    /// Returns the name and the address of a caller that currently proves that this node's data
+    /// Returns the id and the address of a caller that currently proves that this node's data
     /// directory is an old copy.
-    pub(crate) fn later_member(&self, now: Instant) -> Option<&String> {
+    pub(crate) fn later_member(&self, now: Instant) -> Option<&(NodeId, String)> {
         current(&self.later_member, now)
     }
 
@@ -76,16 +76,12 @@ fn proves_later_members(view: &ClusterView, hello: &PeerHello) -> bool {
         && (has_joined_later || view.check_history(hello).is_err())
 }
 
-fn current(evidence: &Option<(Instant, String)>, now: Instant) -> Option<&String> {
-    evidence.as_ref().filter(|(until, _)| now < *until).map(|(_, message)| message)
+fn current<T>(evidence: &Option<(Instant, T)>, now: Instant) -> Option<&T> {
+    evidence.as_ref().filter(|(until, _)| now < *until).map(|(_, found)| found)
 }
 
 /// Extends `evidence`, or begins it with the result of `describe`.
-fn renew(
-    evidence: &mut Option<(Instant, String)>,
-    now: Instant,
-    describe: impl FnOnce() -> String,
-) {
+fn renew<T>(evidence: &mut Option<(Instant, T)>, now: Instant, describe: impl FnOnce() -> T) {
     match evidence {
         Some((until, _)) if now < *until => *until = now + MEMORY,
         _ => *evidence = Some((now + MEMORY, describe())),

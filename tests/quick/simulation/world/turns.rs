@@ -1,6 +1,6 @@
 //! The life cycle of simulated processes: starting, running turns and exiting.
 
-use kvstore::unstable::replica::State;
+use kvstore::unstable::verdict::State;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
 use kvstore_storage::{JobKind, OpenError};

@@ -125,7 +125,7 @@ table! {
         not_ready: Some("disk hangs"),
         needs_restart: true,
         condition: &Condition::Stuck,
-        text: |_| "the node's disk or event loop hangs: restart it".to_owned(),
+        text: |_| "the node's disk or event loop hangs: restart its process".to_owned(),
     }
     /// The node is [quarantined](Self::Quarantined) because its memory is damaged, and has no intact
     /// leader to repair it. Wrong *files* do not count, because a restart would make the node forget
@@ -219,7 +219,8 @@ table! {
         withholds: &[Relay, Write],
         not_ready: Some("quarantined"),
         condition: &Condition::Quarantined,
-        text: |_| "the node's data is wrong: wait until the leader has replaced it".to_owned(),
+        text: |_| "the node's data is wrong: start any member that is down, so that a majority can \
+                   confirm the data that replaces it".to_owned(),
     }
     /// The node's data differs from a member's, and no majority has decided between them. Stale
     /// reads let the operator compare them, and a plain write has the same effect on all.

@@ -19,8 +19,8 @@ pub enum Condition {
     /// that directory back. If it is lost, [replace](crate::client::MemberChange::replace) the member,
     /// and start it on an empty one.
     NeedsReplacement,
-    /// Another cluster, or another history of this one, claims the address of a member. The text
-    /// names it.
+    /// Another cluster, or another history of this one, claims the address of a member, or old copies
+    /// of data directories keep the cluster from electing a leader. The text says what to do.
     Conflict(String),
     /// The node's data differs from that of other members, so it serves no reads. It is repaired
     /// automatically if a majority agrees on the data.
@@ -30,7 +30,7 @@ pub enum Condition {
     DirectoryLost,
     /// The quota is used up, or this node's disk is nearly full. Reads and deletes still work.
     OutOfSpace,
-    /// The node's disk hangs, or its memory is damaged beyond repair. Restart it.
+    /// The node's disk hangs, or its memory is damaged beyond repair. Restart its process.
     Stuck,
     /// The node is shutting down, is being removed, or has ended.
     Stopped,
