@@ -33,40 +33,8 @@ pub(super) fn plan(
     facts: &ClusterFacts,
     change: &MemberChange,
 ) -> Result<ChangePlan, String> {
+    check_ids_and_addresses(now, facts, change)?;
     let next = match change {
-        MemberChange::Add { id: NodeId(0), .. }
-        | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
-            return Err("a node id must be at least 1".to_owned());
-        }
-        MemberChange::Move { address, .. }
-        | MemberChange::Add { address: Some(address), .. }
-        | MemberChange::Replace { address: Some(address), .. }
-        | MemberChange::Describe { address: Some(address), .. }
-            if parse_reachable(address).as_ref() != Some(address) =>
-        {
-            return Err(format!(
-                "{address:?} is not a HOST:PORT address that other nodes can connect to"
-            ));
-        }
-        MemberChange::Add { id, address: Some(address), .. }
-        | MemberChange::Describe { id, address: Some(address), .. }
-            if let Some(other) = other_at(now, *id, address) =>
-        {
-            return Err(address_is_taken(facts, other, address));
-        }
-        MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. }
-            if now.record(*id).is_none()
-                && now.voters().count() == 1
-                && let Some(advice) = facts.join_advice =>
-        {
-            let risk = second_cluster_risk(&facts.label(facts.local.id), advice);
-            return Err(format!("the cluster cannot grow yet: {risk}"));
-        }
-        MemberChange::Add { id, .. }
-            if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
-        {
-            return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
-        }
         MemberChange::Add { id, read_only, address, .. } if let Some(record) = now.record(*id) => {
             let is_other = |address: &&String| record.invited_at().is_some_and(|at| at != *address);
             if let Some(address) = address.as_ref().filter(is_other) {
@@ -120,6 +88,48 @@ pub(super) fn plan(
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
     change_to(next)
+}
+
+/// Checks that the ids and the addresses in `change` are valid, and that a new id may be added.
+fn check_ids_and_addresses(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    change: &MemberChange,
+) -> Result<(), String> {
+    match change {
+        MemberChange::Add { id: NodeId(0), .. }
+        | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
+            Err("a node id must be at least 1".to_owned())
+        }
+        MemberChange::Move { address, .. }
+        | MemberChange::Add { address: Some(address), .. }
+        | MemberChange::Replace { address: Some(address), .. }
+        | MemberChange::Describe { address: Some(address), .. }
+            if parse_reachable(address).as_ref() != Some(address) =>
+        {
+            Err(format!("{address:?} is not a HOST:PORT address that other nodes can connect to"))
+        }
+        MemberChange::Add { id, address: Some(address), .. }
+        | MemberChange::Describe { id, address: Some(address), .. }
+            if let Some(other) = other_at(now, *id, address) =>
+        {
+            Err(address_is_taken(facts, other, address))
+        }
+        MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. }
+            if now.record(*id).is_none()
+                && now.voters().count() == 1
+                && let Some(advice) = facts.join_advice =>
+        {
+            let risk = second_cluster_risk(&facts.label(facts.local.id), advice);
+            Err(format!("the cluster cannot grow yet: {risk}"))
+        }
+        MemberChange::Add { id, .. }
+            if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
+        {
+            Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the plan that proposes the configuration `next`. Fails for `None`, which stands for an
