@@ -70,7 +70,7 @@ impl Tls {
 
     /// Returns whether a new connection with `credential` would differ from this one, because
     /// `credential` is a different one or its certificate has been replaced.
-    pub fn is_outdated(&self, credential: &Credential) -> bool {
+    pub fn differs_from(&self, credential: &Credential) -> bool {
         let current = credential.loaded();
         let [then, now] =
             [&self.loaded, &current].map(|loaded| Some(loaded.presented_by(Side::Client)?.leaf()));

@@ -473,7 +473,7 @@ fn view_logs_in_as_the_given_user_and_asks_for_a_login_after_a_new_password() ->
     let browser = Browser::open()?;
     let (mut cluster, files) = secured(1)?;
     set_root_password(&mut cluster, "first")?;
-    // Of these two certificates, only the second names a user.
+    // Only the second certificate names a user.
     for certificate in ["observer", "root"] {
         let rejected = kv_as(&cluster, files.path(), certificate, "view --user root:wrong")?;
         ensure!(rejected.status != 0 && rejected.stderr.contains("password"), "{rejected:?}");

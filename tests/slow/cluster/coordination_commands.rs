@@ -429,7 +429,7 @@ fn repeated_write_says_that_its_result_is_old() -> Result<()> {
 }
 
 #[test]
-fn full_table_of_named_sessions_is_announced_and_its_error_has_the_cure() -> Result<()> {
+fn full_table_of_named_sessions_is_announced_and_its_error_has_the_remedy() -> Result<()> {
     let cluster = bootstrapped_with(1, &["--max-data-bytes", "1048576"])?;
     let client = cluster.client()?;
     let warnings = || -> Result<usize> {

@@ -215,7 +215,7 @@ impl Driver {
                 self.dispatcher.on_lost(now, id, &io::Error::other(error));
                 return false;
             }
-            if tls.is_none_or(|tls| tls.is_outdated(credential)) {
+            if tls.is_none_or(|tls| tls.differs_from(credential)) {
                 self.dispatcher.replace_connection(id, "the client's certificate was replaced");
             }
             true

@@ -133,7 +133,7 @@ impl Job {
         !self.spares_daemons && self.unrelated.is_empty()
     }
 
-    /// Names `process` and the cure on stderr, the first time that it may not be signalled.
+    /// Names `process` and the remedy on stderr, the first time that it may not be signalled.
     fn report_if_denied(&mut self, process: &Process) {
         if test_kill_process(process.id) == Err(Errno::PERM) && !self.denied.contains(&process.id) {
             self.denied.push(process.id);

@@ -17,7 +17,7 @@ use super::schedule::now;
 pub(super) const LISTS_PROCESSES: bool = true;
 /// The highest value that `kernel.pid_max` can have.
 const HIGHEST_PID_LIMIT: RawPid = 1 << 22;
-/// The default of `kernel.pid_max`. So many process ids can be tried in a few milliseconds.
+/// The default of `kernel.pid_max`. Trying this number of process ids takes a few milliseconds.
 const QUICK_SEARCH_IDS: usize = 1 << 15;
 
 /// Returns the path of the running executable. It works even after an upgrade has replaced the

@@ -74,7 +74,7 @@ impl Terminal {
         signal == Signal::TSTP
     }
 
-    /// Lets the witness stand in for the command's main process.
+    /// Lets the witness take the place of the command's main process.
     pub(super) fn on_command_exited(&mut self) {
         if !LISTS_PROCESSES {
             // The witness would count as a process of the job.
