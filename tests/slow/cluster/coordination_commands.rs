@@ -425,6 +425,10 @@ fn repeated_write_says_that_its_result_is_old() -> Result<()> {
         let says_so = [first, second].map(|ended| ended.stderr.contains("already applied"));
         ensure!(says_so == [false, true], "{write}: {says_so:?}");
     }
+    // A put says so on stdout, and the README shows nothing else.
+    kv(&cluster, 0, "--client-id job --seq 50 put a 1")?;
+    let again = kv(&cluster, 0, "--client-id job --seq 50 put a 1")?;
+    ensure!(again.text() == "OK (cached)\n" && again.stderr.is_empty(), "{again:?}");
     Ok(())
 }
 

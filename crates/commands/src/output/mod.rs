@@ -68,6 +68,15 @@ impl Output {
         words: impl Display,
     ) -> io::Result<()> {
         self.note_repeat(reply);
+        self.print_without_note(reply, more, words)
+    }
+
+    fn print_without_note<T>(
+        &mut self,
+        reply: &Reply<T>,
+        more: Value,
+        words: impl Display,
+    ) -> io::Result<()> {
         if !self.json {
             return writeln!(self.out, "{words}");
         }
@@ -78,7 +87,7 @@ impl Output {
     /// key's lease.
     pub(crate) fn put<T>(&mut self, reply: &Reply<T>, lease: Option<LeaseId>) -> io::Result<()> {
         let more = lease.map_or(json!({}), |lease| json!({ "lease": lease.to_string() }));
-        self.print_result(reply, more, if reply.cached { "OK (cached)" } else { "OK" })
+        self.print_without_note(reply, more, if reply.cached { "OK (cached)" } else { "OK" })
     }
 
     /// Prints `OK` for a command that has no other result.
