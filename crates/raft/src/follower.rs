@@ -1,13 +1,16 @@
 //! The follower role: "respond to RPCs from candidates and leaders" (Figure 2).
+//!
+//! The [election timer](super::election_timer) decides when a follower becomes a candidate.
 
 use super::config::Config;
 use super::core::Core;
+use super::election_timer::ElectionTimer;
 use super::log::{Mismatch, Position};
 use super::node::Transition;
 use super::read_index::ForwardedReads;
 use super::ready::{Cause, RaftEvent, ReadState};
 use super::snapshots::SnapshotInput;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_wire::entry::Member;
 use kvstore_wire::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
@@ -23,22 +26,7 @@ use kvstore_wire::raft::{
 pub(super) struct Follower {
     /// The leader of the current term, if known.
     leader: Option<Member>,
-    /// When this node last accepted a message from the leader or, if it never has, when it started
-    /// waiting for one.
-    heard_at: Instant,
-    /// When this node last [reassured](Self::reassure_leader) the leader.
-    reassured_at: Instant,
-    /// Whether bytes from the leader are waiting to be read, and whether they count as contact.
-    backlog: Backlog,
-    /// How long this process has been stalled since `heard_at`.
-    stalled: Duration,
-    /// When to start a pre-vote.
-    election_deadline: Instant,
-    /// The reason to log for the election that starts if `election_deadline` is reached.
-    pub(super) cause: Cause,
-    /// Whether this node led or campaigned before it restarted, and may still campaign early in
-    /// [resume](Self::resume).
-    pub(super) may_resume: bool,
+    pub(super) timer: ElectionTimer,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
     /// to the leader and has no evidence yet that the leader is dead.
     undecided_until: Option<Instant>,
@@ -47,30 +35,10 @@ pub(super) struct Follower {
     held: Vec<(Member, PreVote)>,
     /// The last pre-vote that this node rejected because it still trusted its leader, and when.
     rejected: Option<(Member, PreVote, Instant)>,
-    /// The earlier time at which this node starts its pre-vote if the voter that campaigns before
-    /// it cannot win. It is set on evidence of the leader's death, and cleared when the node hears
-    /// of another leader or election.
-    earlier_turn: Option<Instant>,
     /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm
     /// that the leader still wants to transfer leadership.
     transfer_round: Option<u64>,
     reads: ForwardedReads,
-}
-
-/// The state of the bytes that have arrived from the leader, but have not been read as messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Backlog {
-    Empty,
-    /// Bytes are waiting. They count as contact, because a heartbeat may be queued behind them.
-    Unread,
-    /// Waiting bytes do not count as contact, because the last ones contained no heartbeat although
-    /// one was overdue. This lasts until the next connection, or the next message that only a
-    /// leader sends.
-    ///
-    /// A leader that can send but not receive steps down, and goes on sending pre-votes and status
-    /// messages. Whenever those arrive in pieces, they would otherwise count as contact, and its
-    /// followers would keep rejecting candidates.
-    Ignored,
 }
 
 impl Follower {
@@ -79,27 +47,13 @@ impl Follower {
     pub(super) fn new(core: &mut Core, now: Instant, heard_at: Instant) -> Self {
         Self {
             leader: None,
-            heard_at,
-            reassured_at: heard_at,
-            backlog: Backlog::Empty,
-            stalled: Duration::ZERO,
-            election_deadline: now + core.election_timeout(),
-            cause: Cause::Timeout,
-            may_resume: false,
+            timer: ElectionTimer::new(core, now, heard_at),
             undecided_until: None,
             held: Vec::new(),
             rejected: None,
-            earlier_turn: None,
             transfer_round: None,
             reads: ForwardedReads::default(),
         }
-    }
-
-    /// Restarts the election timer when the cluster is bootstrapped or this node rejoins it. No
-    /// leader could be heard before then, so the time already spent waiting does not count.
-    pub(super) fn begin_to_wait(&mut self, core: &mut Core, now: Instant) {
-        self.heard_at = now;
-        self.election_deadline = now + core.election_timeout();
     }
 
     /// Asserts that a follower without a leader is not waiting for any response from a leader.
@@ -117,19 +71,10 @@ impl Follower {
         self.leader
     }
 
-    pub(super) fn heard_at(&self) -> Instant {
-        self.heard_at
-    }
-
-    /// Returns when this node last had a message from the leader, or saw that one was arriving.
-    fn contact_at(&self) -> Instant {
-        self.heard_at.max(self.reassured_at)
-    }
-
     /// Returns whether this follower heard from its leader within the minimum election timeout, and
     /// therefore rejects candidates.
     pub(super) fn is_sticky(&self, now: Instant, core: &Core) -> bool {
-        self.leader.is_some() && now.since(self.contact_at()) < core.election_min() + self.stalled
+        self.leader.is_some() && self.timer.has_recent_contact(now, core)
     }
 
     /// Returns whether responses to pre-votes should be delayed: the connection to the leader is
@@ -150,33 +95,10 @@ impl Follower {
         self.rejected = Some((from, message, now));
     }
 
-    /// Handles this node's rejection of the candidate `from` for its outdated log, after the leader
-    /// has died. If `from` cannot win without this node's vote, this node campaigns earlier in its
-    /// place. With five voters or more `from` can still win, and a second candidate could split the
-    /// vote.
-    pub(super) fn on_rejected_as_outdated(&mut self, core: &Core, from: Member) {
-        let voters = core.voters();
-        // Neither the dead leader nor this node votes for the candidate.
-        let is_beaten = voters.contains(from) && voters.len() < voters.majority() + 2;
-        if let Some(turn) = self.earlier_turn.filter(|_| is_beaten) {
-            self.election_deadline = self.election_deadline.min(turn);
-        }
-    }
-
-    /// Returns when this node gives up on the leader: at the election deadline, or at the end of
-    /// the [least wait](Core::least_wait) if that is later. The least wait no longer applies once
-    /// this node connects to one more voter.
-    fn gives_up_at(&self, core: &Core) -> Instant {
-        match self.leader.map(|leader| core.least_wait(leader)) {
-            None | Some(Duration::ZERO) => self.election_deadline,
-            Some(wait) => self.election_deadline.max(self.contact_at() + self.stalled + wait),
-        }
-    }
-
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let retry = self.reads.asked_at().map_or(Instant::MAX, |asked| asked + core.read_retry());
         let waits = core.may_campaign() || self.leader.is_some();
-        let election = if waits { self.gives_up_at(core) } else { Instant::MAX };
+        let election = if waits { self.timer.expires_at(core, self.leader) } else { Instant::MAX };
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
@@ -184,26 +106,19 @@ impl Follower {
     /// receiving AppendEntries RPC from current leader or granting vote to candidate: convert to
     /// candidate" (Figure 2). A node that may not campaign only forgets the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
-        if now >= self.gives_up_at(core) {
+        if now >= self.timer.expires_at(core, self.leader) {
             if core.may_campaign() {
-                return Transition::PreCandidate(self.cause);
+                return Transition::PreCandidate(self.timer.cause());
             }
             self.forget_leader(core);
         }
         Transition::Stay
     }
 
-    /// Replaces the election deadline and its cause, for example with those that this node had as a
-    /// candidate.
-    pub(super) fn campaign_at(&mut self, election_deadline: Instant, cause: Cause) {
-        self.election_deadline = election_deadline;
-        self.cause = cause;
-    }
-
     /// Gives up on the leader, but starts no pre-vote before `until`.
     pub(super) fn postpone(&mut self, core: &mut Core, until: Instant) {
         self.forget_leader(core);
-        self.election_deadline = self.election_deadline.max(until);
+        self.timer.postpone(until);
     }
 
     /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to
@@ -218,55 +133,31 @@ impl Follower {
         }
     }
 
-    /// Postpones the election if `from` is the leader, because bytes that are waiting to be read
-    /// show that the leader is alive.
+    /// Counts unread bytes as contact if `from` is the leader, whose heartbeats may be stuck behind
+    /// a large entry. Without responses the leader would step down, so this sends one (with round
+    /// 0) in each heartbeat interval.
     pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Member) {
-        if self.leader == Some(from) && self.backlog != Backlog::Ignored {
-            self.backlog = Backlog::Unread;
-            self.election_deadline = self.election_deadline.max(now + core.config.heartbeat);
-            self.reassure_leader(core, now);
+        if self.leader == Some(from) && self.timer.on_unread(core, now) {
+            let response = HeartbeatResponse { term: core.term(), round: 0 };
+            core.send_in_term(from, Message::HeartbeatResponse(response));
         }
     }
 
-    /// Notes that everything that has arrived from `from` has been read. If that was the leader's
-    /// backlog, and this node has still had no heartbeat or entries for the minimum election
-    /// timeout, further unread bytes no longer count as contact with the leader.
     pub(super) fn on_drained(&mut self, now: Instant, from: Member, core: &Core) {
-        if self.leader == Some(from) && self.backlog == Backlog::Unread {
-            let is_overdue = now.since(self.heard_at) >= core.election_min() + self.stalled;
-            self.backlog = if is_overdue { Backlog::Ignored } else { Backlog::Empty };
+        if self.leader == Some(from) {
+            self.timer.on_drained(now, core);
         }
     }
 
-    /// Lets the leader's next unread bytes count as contact again, if `from` is the leader. The
-    /// message that has just been read shows that it was still leading when it sent that message.
     pub(super) fn on_still_leading(&mut self, from: Member) {
         if self.leader == Some(from) {
-            self.backlog = Backlog::Empty;
+            self.timer.on_still_leading();
         }
     }
 
-    /// Keeps in contact with the leader while its heartbeats are stuck behind a large entry.
-    ///
-    /// Without responses the leader would step down, so this sends one (with round 0) in each
-    /// heartbeat interval. It also restarts the election timer, as the heartbeat would have done.
-    fn reassure_leader(&mut self, core: &mut Core, now: Instant) {
-        if let Some(leader) = self.leader
-            && now.since(self.contact_at()) >= core.config.heartbeat
-        {
-            self.reassured_at = now;
-            self.election_deadline = self.election_deadline.max(now + core.election_timeout());
-            let response = HeartbeatResponse { term: core.term(), round: 0 };
-            core.send_in_term(leader, Message::HeartbeatResponse(response));
-        }
-    }
-
-    /// Postpones the election by the duration of a stall of this process. A stall that began after
-    /// the leader was overdue does not count, so an overloaded follower still notices a failure.
     pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
-        if self.leader.is_some() && began.since(self.contact_at()) < core.election_min() {
-            self.stalled += now.since(began);
-            self.election_deadline += now.since(began);
+        if self.leader.is_some() {
+            self.timer.on_stalled(began, now, core);
         }
     }
 
@@ -277,32 +168,19 @@ impl Follower {
         }
     }
 
-    /// Handles a new connection to `peer`. If `peer` is the leader, postpones the election, because
-    /// the connection shows that the leader is alive. Its recent messages may have been lost with
-    /// the previous connection, but it sends a heartbeat on every new connection.
-    pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
+    /// Handles a new connection to `peer`. A connection to the leader shows that the leader is
+    /// alive. Without a leader, it may let this node [resume](ElectionTimer::resume) leading.
+    pub(super) fn on_link_up(&mut self, core: &Core, now: Instant, peer: Member) {
         if self.leader == Some(peer) {
             self.undecided_until = None;
-            self.backlog = Backlog::Empty;
-            self.election_deadline = self.election_deadline.max(now + config.heartbeat);
+            self.timer.on_leader_linked(now, &core.config);
+        } else if self.leader.is_none() {
+            self.timer.resume(core, now);
         }
     }
 
-    /// Lets a restarted leader campaign early once it has links to all members. The links show that
-    /// this node's data was not rolled back, because a member that knew of a rollback would have
-    /// rejected its link. If the cluster has a new leader, that leader sends a heartbeat on the new
-    /// link before the shortened timeout expires.
-    pub(super) fn resume(&mut self, core: &Core, now: Instant) {
-        let is_linked =
-            |member: &Member| *member == core.config.member || core.links.contains_key(member);
-        if self.may_resume && self.leader.is_none() && core.log.members().iter().all(is_linked) {
-            self.election_deadline = self.election_deadline.min(now + core.config.stagger());
-        }
-    }
-
-    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a
-    /// pre-vote without waiting for the election timeout. Each surviving voter waits a different
-    /// time, to avoid a split vote.
+    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, forgets it and
+    /// schedules an early pre-vote.
     ///
     /// If this node has just rejected a pre-vote because it trusted that leader, it responds to
     /// that pre-vote a second time.
@@ -311,11 +189,7 @@ impl Follower {
             return;
         }
         self.forget_leader(core);
-        let rank = core.rank_without(peer);
-        let turn = |rank| now + core.config.stagger() * rank;
-        self.election_deadline = self.election_deadline.min(turn(rank));
-        self.earlier_turn = rank.checked_sub(1).map(turn);
-        self.cause = Cause::LostConnection;
+        self.timer.on_leader_dead(core, now, peer);
         // Respond again only to a pre-vote from the last heartbeat interval. An older one may be
         // from before the leader died, and show an outdated log. If its sender is still a
         // candidate, it is about to ask again.
@@ -330,11 +204,9 @@ impl Follower {
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
     /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
-        self.backlog = Backlog::Empty;
         self.leader = None;
-        self.may_resume = false;
+        self.timer.forget_leader();
         self.undecided_until = None;
-        self.earlier_turn = None;
         self.transfer_round = None;
         let unread = self.reads.abandon();
         core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
@@ -356,16 +228,11 @@ impl Follower {
         if let Some(began) = core.timeouts.contact_at.replace(now)
             && core.is_linked_since(from, began)
         {
-            let late = if self.stalled.is_zero() { from } else { core.config.member };
+            let late = if self.timer.has_stalled() { core.config.member } else { from };
             core.timeouts.observe(&core.config, late, began, now);
         }
-        self.heard_at = now;
-        self.backlog = Backlog::Empty;
-        self.stalled = Duration::ZERO;
-        self.election_deadline = now + core.election_timeout();
-        self.cause = Cause::Timeout;
+        self.timer.on_leader_message(core, now);
         self.undecided_until = None;
-        self.earlier_turn = None;
         true
     }
 
@@ -457,18 +324,9 @@ impl Follower {
             return core.reject_vote(from);
         }
         core.hard_state.voted_for = Some(from);
-        self.election_deadline = now + core.election_timeout();
-        self.earlier_turn = None;
-        self.cause = Cause::Timeout;
+        self.timer.restart(core, now);
         let grant = RequestVoteResponse { term: core.term(), vote_granted: true };
         core.outbox.promise(from, Message::RequestVoteResponse(grant));
-    }
-
-    /// Restarts the election timer when a granted vote reaches the disk. The vote could not be sent
-    /// earlier, and the candidate needs a full timeout from now to win and send its first
-    /// heartbeat.
-    pub(super) fn on_vote_durable(&mut self, core: &mut Core, now: Instant) {
-        self.election_deadline = self.election_deadline.max(now + core.election_timeout());
     }
 
     /// Handles TimeoutNow by sending a pre-vote to the leader alone, while continuing to follow it.

@@ -50,6 +50,7 @@
 //! | `raft.rs` and `entry.rs` of `kvstore-wire` | messages; log entries and configurations |
 //! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
 //! | `follower.rs` `candidate.rs` `leader.rs` | each role's state and message handlers |
+//! | `election_timer.rs` | when a follower starts an election |
 //! | `log.rs` | the log and the Log Matching Property |
 //! | `read_back.rs` | entries that have left memory and are needed again |
 //! | `membership.rs` | voters and membership changes |
@@ -115,6 +116,7 @@ mod core;
 mod node;
 
 mod candidate;
+mod election_timer;
 mod follower;
 mod leader;
 mod stickiness;

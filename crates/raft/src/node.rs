@@ -76,13 +76,13 @@ impl Raft {
             "the first log entry is not a configuration"
         );
         let mut follower = Follower::new(&mut core, now, now);
-        follower.may_resume =
+        follower.timer.may_resume =
             config.resumes_leadership && hard_state.voted_for == Some(config.member);
         // A node that is the only member has no leader to wait for. A single voter with learners
         // does wait one election timeout, so that the learners can reject it if its data directory
         // has been rolled back.
         if core.is_voter() && core.log.members().len() == 1 {
-            follower.campaign_at(now, Cause::OnlyVoter);
+            follower.timer.set(now, Cause::OnlyVoter);
         }
         Self { core, role: Role::Follower(follower) }
     }
@@ -111,7 +111,7 @@ impl Raft {
         let payload = Payload::Configuration(configuration);
         self.core.log.append(Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload));
         if let Role::Follower(follower) = &mut self.role {
-            follower.begin_to_wait(&mut self.core, now);
+            follower.timer.begin_to_wait(&mut self.core, now);
         }
         self.transition(now, Transition::PreCandidate(Cause::Bootstrap));
     }
@@ -178,7 +178,7 @@ impl Raft {
                 let cause = candidate.campaign().cause;
                 self.transition(now, Transition::Follower);
                 if let Role::Follower(follower) = &mut self.role {
-                    follower.campaign_at(deadline, cause);
+                    follower.timer.set(deadline, cause);
                 }
             }
             Role::Leader(_) => self.transition(now, Transition::Follower),
@@ -439,7 +439,7 @@ impl Raft {
             unreachable!("the node must be a follower");
         };
         follower.forget_leader(&mut self.core);
-        let last_heard = follower.heard_at();
+        let last_heard = follower.timer.heard_at();
         self.respond_to_held(now);
         Campaign { cause, last_heard, noticed: now, tries: 0, late_rounds: 0 }
     }

@@ -333,7 +333,7 @@ impl Raft {
                 candidate.on_local_vote_durable(&mut self.core, now)
             }
             Role::Follower(follower) if has_voted => {
-                follower.on_vote_durable(&mut self.core, now);
+                follower.timer.on_vote_durable(&mut self.core, now);
                 Transition::Stay
             }
             _ => Transition::Stay,

@@ -161,6 +161,6 @@ impl<'a> Status<'a> {
     pub fn hears_leader(self, now: Instant) -> bool {
         let Role::Follower(follower) = self.role else { return false };
         follower.leader().is_some()
-            && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
+            && now.since(follower.timer.heard_at()) < self.core.config.heartbeat * 2
     }
 }

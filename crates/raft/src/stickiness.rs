@@ -73,8 +73,7 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => match event {
                 LinkEvent::Up => {
-                    follower.on_link_up(now, peer, &core.config);
-                    follower.resume(core, now);
+                    follower.on_link_up(core, now, peer);
                     self.respond_to_held(now);
                 }
                 LinkEvent::Down => follower.on_link_down(now, peer),
@@ -177,7 +176,7 @@ impl Raft {
             if is_sticky {
                 follower.on_rejected_for_leader(now, from, message);
             } else {
-                follower.on_rejected_as_outdated(&self.core, from);
+                follower.timer.on_rejected_as_outdated(&self.core, from);
             }
         }
     }

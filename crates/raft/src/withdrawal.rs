@@ -38,7 +38,7 @@ impl Raft {
     pub fn rejoin(&mut self, now: Instant) {
         self.core.is_withdrawn = false;
         if let Role::Follower(follower) = &mut self.role {
-            follower.begin_to_wait(&mut self.core, now);
+            follower.timer.begin_to_wait(&mut self.core, now);
         }
     }
 }
