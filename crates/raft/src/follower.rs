@@ -402,8 +402,11 @@ impl Follower {
         if self.leader != Some(from) || !self.reads.was_asked(message.request) {
             return;
         }
-        if message.read_index.is_none() {
-            return self.forget_leader(core);
+        let Some(index) = message.read_index else { return self.forget_leader(core) };
+        // A read index is committed, and a local entry of this term is the leader's. A heartbeat
+        // would report the commit only after this node has synced and acknowledged the entry.
+        if core.log.term_at(index) == Some(core.term()) {
+            core.log.commit_to(index);
         }
         let batches = self.reads.answered(message.request);
         let read_index = message.read_index;

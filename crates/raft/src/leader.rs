@@ -146,8 +146,7 @@ impl Leader {
     ///
     /// On a slow link or disk, a heartbeat queues behind many entries, so its response may miss the
     /// quorum timeout even though other responses keep arriving. Counting those responses is safe
-    /// because it only affects when the leader steps down. Reads are confirmed by heartbeat rounds
-    /// alone.
+    /// because it only affects when the leader steps down, and confirms no read.
     pub(super) fn note_response(&mut self, now: Instant, from: Member) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.note_response(now);
@@ -390,13 +389,35 @@ impl Leader {
         }
     }
 
-    /// Queues a follower's ReadIndex request for the next heartbeat round (thesis 6.4, last
-    /// paragraph).
-    pub(super) fn on_read_index(&mut self, now: Instant, from: Member, message: ReadIndex) {
+    /// Handles a follower's ReadIndex request. Responds immediately if the request confirms itself,
+    /// and otherwise queues it for the next heartbeat round (thesis 6.4, last paragraph).
+    pub(super) fn on_read_index(
+        &mut self,
+        core: &mut Core,
+        now: Instant,
+        from: Member,
+        message: ReadIndex,
+    ) {
         if let Some(progress) = self.progress.get_mut(&from) {
             progress.read_at = Some(now);
         }
-        self.rounds.register(ReadOrigin::Remote { follower: from, request: message.request });
+        let reader = ReadOrigin::Remote { follower: from, request: message.request };
+        if self.is_confirmed_by_sender(core, from) {
+            // The request may have been delayed, so it is evidence for no other read, and does not
+            // count as contact.
+            let read_index = core.log.committed();
+            respond_to_read(core, reader, Some(read_index));
+        } else {
+            self.rounds.register(reader);
+        }
+    }
+
+    /// Returns whether a ReadIndex request of this term from `from` needs no heartbeat round,
+    /// because its sender and this leader are [a majority](super::read_index).
+    fn is_confirmed_by_sender(&self, core: &Core, from: Member) -> bool {
+        let voters = core.voters();
+        let is_majority = voters.contains(from) && voters.majority() <= 2;
+        is_majority && self.may_read(core) && !core.log.has_uncommitted_configuration()
     }
 
     /// Queues a batch of local reads for the next heartbeat round.

@@ -78,6 +78,8 @@
 //! - **Heartbeats** are a separate message type. Followers respond without waiting for entries to
 //!   be written, so the responses do not acknowledge entries. Heartbeats also confirm reads (thesis
 //!   6.4).
+//! - **A follower's read** needs no heartbeats if that follower and the leader are a majority. Its
+//!   request for a read index is the confirmation.
 //! - **Conflict hints** take one round trip per conflicting term, and **pipelining** keeps several
 //!   AppendEntries in flight. A leader sends entries before writing them to its disk (thesis
 //!   10.2.1), and counts itself only after the write.

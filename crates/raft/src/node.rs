@@ -274,7 +274,7 @@ impl Raft {
                     leader.on_install_snapshot_response(core, now, from, m);
                 }
                 Message::HeartbeatResponse(m) => leader.on_heartbeat_response(core, now, from, m),
-                Message::ReadIndex(m) => leader.on_read_index(now, from, m),
+                Message::ReadIndex(m) => leader.on_read_index(core, now, from, m),
                 // A leader has already voted for itself in this term.
                 Message::RequestVote(_) => core.reject_vote(from),
                 _ => {}
@@ -349,8 +349,8 @@ impl Raft {
     }
 
     /// Requests a read index (the log index that must be applied before a linearizable read) for a
-    /// batch of reads. The leader confirms the index with a new round of heartbeats, and
-    /// `take_reads` then returns it.
+    /// batch of reads. The leader confirms with a majority that it still leads, and `take_reads`
+    /// then returns the index.
     pub fn read_index(&mut self, batch: u64) {
         match &mut self.role {
             Role::Leader(leader) => leader.read_index(batch),

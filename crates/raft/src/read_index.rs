@@ -8,6 +8,21 @@
 //! Rounds are numbered within a term, so a late response to an older round cannot confirm a newer
 //! read. A response to a heartbeat from an earlier term carries round 0 and confirms nothing. All
 //! reads in a turn share one round, and every periodic heartbeat starts a round.
+//!
+//! # A follower's read in one round trip
+//!
+//! A follower sends its ReadIndex request after its reads have arrived, and the leader receives it
+//! later still. If the request has the leader's term, neither node had voted in a later term when
+//! the reads arrived. If the two are a majority, no later leader existed then, so the leader
+//! responds with its commit index immediately. That requires:
+//!
+//! - at most three voters, of which the follower is one;
+//! - a committed entry of the leader's term, as for every read;
+//! - no uncommitted change of members, so that only one set of voters matters.
+//!
+//! Any other request waits for a round. The leader cannot tell how old a request is, so a request
+//! confirms only the reads that it was sent for ([`ForwardedReads`]). It acknowledges no round, and
+//! does not count for check-quorum.
 
 use std::collections::VecDeque;
 
@@ -138,7 +153,7 @@ impl Rounds {
 ///
 /// Request numbers keep increasing across leader changes, so a late response is never mistaken for
 /// a newer one. The response to request `r` serves every batch first sent in `r` or earlier,
-/// because the leader chose the read index after those reads arrived.
+/// because that request was sent, and its read index chosen, after those reads arrived.
 #[derive(Debug, Default)]
 pub(super) struct ForwardedReads {
     /// The waiting batches of reads, as `(request, batch)` pairs. `request` is the number of the

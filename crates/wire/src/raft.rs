@@ -186,7 +186,8 @@ pub struct HeartbeatResponse {
 /// A follower's request for the index at which it may serve a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
-    /// The follower's current term.
+    /// The follower's current term. It shows that the follower had voted in no later term when its
+    /// reads arrived.
     pub term: Term,
     /// An id that the follower chooses for this request and never reuses.
     pub request: u64,

@@ -319,9 +319,7 @@ impl Checker {
         let (to, PeerMessage::Raft(message)) = &sent.what else { return };
         self.note_round(node, message);
         let durable = self.nodes[&node].mirror.durable_hard_state;
-        // A request for a read index promises nothing.
-        let is_promise = !matches!(message, Message::ReadIndex(_));
-        if is_promise && message.term().is_some_and(|term| term > durable.term) {
+        if message.term().is_some_and(|term| term > durable.term) {
             violated!(
                 "terms are durable before they are sent",
                 "node {} with durable term {} sends {message:?}",

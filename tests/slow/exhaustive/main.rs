@@ -6,5 +6,6 @@
 mod bootstrap_model;
 mod fuzz;
 mod linearizability;
+mod read_model;
 mod sim_disk;
 mod wal_recovery;

@@ -45,7 +45,7 @@
 //! | 4.2.3 disruptive servers | `stickiness_*`, `transfer_flag_overrides_leader_stickiness` |
 //! | 6.2 routing, check-quorum | `quorum_*`, `slow_links::leader_with_saturated_links_does_not_step_down`, `propose_to_a_follower_is_rejected` |
 //! | 6.3 exactly once | `checks.rs` checks that no entry is repeated or dropped; the state machine implements sessions |
-//! | 6.4 read-only queries | `read_*` |
+//! | 6.4 read-only queries | `read_*`, `follower_reads::*` |
 //! | 9.6 pre-vote | `pre_vote_*`, `higher_term_of_a_follower_deposes_the_leader_once` |
 //! | 10.2.1 writing to the leader's disk in parallel | `replicate_leader_counts_itself_only_after_its_disk_write`, `replicate_majority_without_the_leaders_disk_commits` |
 //!
@@ -95,6 +95,7 @@
 mod checks;
 mod clocks;
 mod cluster;
+mod follower_reads;
 mod forge;
 mod random;
 mod report;
@@ -177,6 +178,7 @@ scripts! {
     read_waits_for_a_round_that_begins_after_it
     read_on_a_leader_without_a_majority_is_never_confirmed
     read_is_not_confirmed_by_a_round_from_an_earlier_term
+    read_is_not_confirmed_by_a_late_response
     read_on_a_deposed_leader_must_be_retried
     read_batches_on_a_follower_share_one_request
     read_on_a_follower_is_not_served_by_an_earlier_response
