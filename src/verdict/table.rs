@@ -79,7 +79,7 @@ pub(super) struct Row {
     pub(super) warning: Option<WarningKind>,
     /// The condition, without its contents.
     pub(super) condition: &'static Condition,
-    /// Returns the cause, and then the remedy.
+    /// Returns the cause, and then the remedy. An embedding program gets it with the condition.
     pub(super) text: fn(&Facts) -> String,
 }
 
@@ -108,7 +108,7 @@ const EMPTY: Row = Row {
 
 table! {
     /// The data directory was deleted, moved or replaced. The node's memory may be the only copy of
-    /// the data, so it keeps running, and serves stale reads and a local export.
+    /// the data, so it keeps running, serves stale reads and a local export, and knows no leader.
     DirectoryLost {
         withholds: &[Vote, Campaign],
         not_ready: Some("data directory lost"),
@@ -155,7 +155,8 @@ table! {
         ),
     }
     /// No member has a leader, some run on old copies, and too few other voters run to elect one. A
-    /// replacement needs a leader, and continuing without an operator would repeat fencing tokens.
+    /// replacement needs a leader, and continuing without an operator would repeat fencing tokens. A
+    /// copy is also an [`OldCopy`](Self::OldCopy), and any other node has [`NoLeader`](Self::NoLeader).
     Stranded {
         not_ready: Some("too many old copies"),
         warning: Some(WarningKind::Conflict),
@@ -176,21 +177,22 @@ table! {
     /// The node's log lists it as the only voter, but members that have joined later dial it. It
     /// cannot verify them, so it does not exit, and the state ends 3 seconds after their last dial.
     Superseded {
-        withholds: &[Vote, Campaign, Relay, Write],
+        withholds: &[Vote, Campaign, Relay, Write, Reveal, Read, Local],
         not_ready: Some("data directory outdated"),
         warning: Some(WarningKind::Conflict),
         condition: &Condition::NeedsReplacement,
         text: |Facts { node, witness, replacement, .. }| format!(
             "node {node} serves nothing, because its data directory is an old copy: node {witness} \
-             has a later list of members. Put the current directory back, or move this one aside \
-             and replace the member{replacement}"
+             has a later list of members. Keep this directory, because it has the only copy of any \
+             writes that it has served alone. Put the current directory back, or move this one \
+             aside and replace the member{replacement}"
         ),
     }
-    /// While this node had no leader, a verified member has shown that the node had more data in the
-    /// past. The node accepts no links, until it is restarted or learns that the history has split.
+    /// A verified member has seen this node with more data, and has said so before this node found a
+    /// leader. The node accepts no links, until it is restarted or learns that the history has split.
     /// An only voter exits instead.
     OldCopy {
-        withholds: &[Vote, Campaign, Relay, Write],
+        withholds: &[Vote, Campaign, Relay, Write, Reveal, Read, Local],
         not_ready: Some("data directory outdated"),
         warning: Some(WarningKind::Conflict),
         condition: &Condition::NeedsReplacement,
@@ -216,7 +218,7 @@ table! {
     /// The node's data differs from the majority's, or from its own digest. Its log does not depend
     /// on that data, so it still votes, and gives up any leadership.
     Quarantined {
-        withholds: &[Relay, Write],
+        withholds: &[Relay, Write, Reveal, Read, Local],
         not_ready: Some("quarantined"),
         condition: &Condition::Quarantined,
         text: |_| "the node's data is wrong: start any member that is down, so that a majority can \
@@ -243,7 +245,7 @@ table! {
     }
     /// The node has neither formed nor joined a cluster.
     NoCluster {
-        withholds: &[Write],
+        withholds: &[Write, Reveal, Read, Local],
         denial: Denial::NoCluster,
         not_ready: Some("not bootstrapped"),
     }
