@@ -120,6 +120,17 @@ table! {
              docs/operating/alerts.md#kvstoredatadirectorylost"
         ),
     }
+    /// Members of another history keep a leader, while this node has none.
+    Displaced {
+        exits: true,
+        condition: &Condition::Conflict(String::new()),
+        text: |Facts { witness, directory, .. }| format!(
+            "this node has committed writes that the cluster of node {witness} lacks, because a \
+             member was started on an old copy of its directory. {directory} may have the only copy \
+             of those writes, so keep it, and see \"After a rollback\" in \
+             docs/operating/operations.md"
+        ),
+    }
     /// A write to the log has taken more than 20 seconds, or the event loop has.
     Hung {
         not_ready: Some("disk hangs"),
@@ -143,17 +154,6 @@ table! {
         condition: &Condition::Stopped,
         text: |_| "the node is stopping, or has stopped".to_owned(),
     }
-    /// Members of another history keep a leader, while this node has none.
-    Displaced {
-        exits: true,
-        condition: &Condition::Conflict(String::new()),
-        text: |Facts { witness, directory, .. }| format!(
-            "this node has committed writes that the cluster of node {witness} lacks, because a \
-             member was started on an old copy of its directory. {directory} may have the only copy \
-             of those writes, so keep it, and see \"After a rollback\" in \
-             docs/operating/operations.md"
-        ),
-    }
     /// No member has a leader, some run on old copies, and too few other voters run to elect one. A
     /// replacement needs a leader, and continuing without an operator would repeat fencing tokens. A
     /// copy is also an [`OldCopy`](Self::OldCopy), and any other node has [`NoLeader`](Self::NoLeader).
@@ -169,8 +169,9 @@ table! {
             };
             format!(
                 "no leader can be elected, because there is an old copy of the data directory on \
-                 {copies}. Put the latest directories back or, if they are lost, {remedy}. See \
-                 \"After a rollback\" in docs/operating/operations.md"
+                 {copies}. Put the latest directories back or, if they are lost, {remedy}. Keep \
+                 all directories, because each may have writes that the others lack. See \"After a \
+                 rollback\" in docs/operating/operations.md"
             )
         },
     }

@@ -98,8 +98,14 @@ impl Witnesses {
         is_old_copy: bool,
         is_linked: impl Fn(Member) -> bool,
     ) -> Option<Stranding> {
-        let can_serve = |(_, it): &(_, Witness)| it.history.has_leader || it.has_diverged;
-        if self.0.is_empty() || self.0.values().any(can_serve) {
+        // A witness with a later list of members may know of a majority that this node cannot see.
+        let may_serve = |(_, Witness { hello, history, has_diverged, .. }): &(_, Witness)| {
+            let configured_at = hello.committed_voters.as_ref().map(|voters| voters.index);
+            history.has_leader
+                || *has_diverged
+                || configured_at > Some(view.membership.configured_at())
+        };
+        if self.0.is_empty() || self.0.values().any(may_serve) {
             return None;
         }
         let (latest, local) = (view.membership.configurations.last()?, view.local_member());
@@ -113,11 +119,8 @@ impl Witnesses {
         if copies.is_empty() || intact > latest.voters().count() / 2 {
             return None;
         }
-        // A witness with other voters may know of members that the local log lacks.
         let last_entry = |member: Member| match self.get(member) {
-            Some(Witness { hello, history, .. }) => (hello.committed_voters.as_ref()?.voters
-                == Vec::from_iter(latest.voters()))
-            .then(|| last_entry(&history.lineage, hello.last_index)),
+            Some(it) => Some(last_entry(&it.history.lineage, it.hello.last_index)),
             None => (member == local).then(|| last_entry(&view.lineage, view.identity.last_index)),
         };
         let logs: Option<Vec<_>> = latest.members().map(|it| Some((last_entry(it)?, it))).collect();
