@@ -42,6 +42,7 @@ issue sibling pkcs8 root 900 basicConstraints=critical,CA:TRUE
 identity node sec1 ours IP:127.0.0.1 ours
 identity alice pkcs1 ours DNS:alice root
 identity bob pkcs8 sibling DNS:bob root
+openssl pkey -in ours.key -out node/ca.key # signs the revocation list
 "#;
 
 /// Runs [`SCRIPT`] and starts the node.
