@@ -395,11 +395,12 @@ fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_plac
 #[test]
 fn unfinished_snapshot_of_any_length_is_removed_at_the_next_start() {
     let node = small_node();
-    let file = node.disk.content("0000000020.snap");
+    // A snapshot gets its name only when it is complete, but before the log refers to it.
+    let (_, file) = file_at(99, Term(0));
     for count in (0..file.len()).step_by(97) {
         let disk = node.disk.fork(1);
         disk.put("snapshot.tmp", file[..count].to_vec());
-        disk.put("0000000099.snap", file[..count].to_vec());
+        disk.put("0000000099.snap", file.clone());
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(recovered.snapshot.unwrap().snapshot.index, LogIndex(20));
         let names = disk.names();
