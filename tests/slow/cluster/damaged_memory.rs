@@ -13,13 +13,14 @@ use rustix::process::Signal;
 
 use crate::http::page;
 
-const VALUE: &str = "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
+pub(crate) const VALUE: &str =
+    "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
 
 /// The alignment of an allocation, which selects the stored value and leaves most copies in buffers
 /// alone.
-const ALLOCATED: usize = 16;
+pub(crate) const ALLOCATED: usize = 16;
 
-fn flip_value(cluster: &Cluster, node: usize, alignment: usize) -> Result<()> {
+pub(crate) fn flip_value(cluster: &Cluster, node: usize, alignment: usize) -> Result<()> {
     stop(cluster, node)?;
     let pid = cluster.pid(node)?.as_raw_nonzero().get().cast_unsigned();
     let flipped = flip_in_process(pid, &VALUE.as_bytes()[..16], alignment);

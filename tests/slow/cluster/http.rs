@@ -449,14 +449,25 @@ fn events_reject_a_foreign_origin_and_a_seventeenth_viewer() -> Result<()> {
 }
 
 #[test]
-fn probes_fail_while_the_disk_hangs() -> Result<()> {
+fn probes_fail_while_the_disk_hangs_and_pass_after_a_restart() -> Result<()> {
     let mut cluster = prepared(1)?;
     let disks =
         SlowDisks::new(cluster.directory()).unwrap_or_else(|error| skip(&format!("{error:#}")));
     cluster.start_as(0, disks.wrap(0, &cluster.command(0)))?;
     wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
+    cluster.client()?.put("acknowledged", "value")?;
     disks.set_delay(0, TIMEOUT * 2)?;
     ensure!(kv(&cluster, 0, "put key value")?.status != 0);
     wait_for(&cluster, 0, "/livez", (503, "disk hangs"))?;
-    wait_for(&cluster, 0, "/readyz", (503, "disk hangs"))
+    wait_for(&cluster, 0, "/readyz", (503, "disk hangs"))?;
+
+    // The restart that `/livez` asks for finds a working disk.
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    cluster.start(0)?;
+    wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
+    wait_for(&cluster, 0, "/livez", (200, "ok"))?;
+    ensure!(kv(&cluster, 0, "get acknowledged")?.text() == "value\n");
+    ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    Ok(())
 }

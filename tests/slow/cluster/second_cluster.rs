@@ -13,6 +13,8 @@ use kvstore_testkit::setup::{
 };
 use rustix::process::Signal;
 
+use crate::verdicts::check_serves;
+
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The
 /// first nodes list only each other in `--peers`, and their later starts lack `--join`.
 fn grown(initial: usize, nodes: usize) -> Result<Cluster> {
@@ -234,7 +236,17 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     }
     ensure!(kv(&cluster, 0, "get key")?.text() == "second\n");
     ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
-    Ok(())
+
+    // The warning points to "Conflicts" in `docs/reference/starting.md`, which says to replace the
+    // members whose nodes are in the other cluster.
+    kill(&mut cluster, 0)?;
+    fs::rename(cluster.data(0), cluster.directory().join("second"))?;
+    let replaced = kv(&cluster, 2, "member replace 1")?;
+    ensure!(replaced.status == 0, "{replaced:?}");
+    let mut advised = cluster.command(0);
+    advised.args(["--join", "--peers", &cluster.endpoint(2)]);
+    cluster.start_as(0, advised)?;
+    check_serves(&cluster, "value")
 }
 
 /// After containers have swapped IP addresses, a stale DNS record for another node can lead to the

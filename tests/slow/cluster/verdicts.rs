@@ -1,27 +1,34 @@
 //! Brings real nodes into the states of `src/verdict/table.rs`, checks that all their
 //! reports agree, and follows the advice that they print.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::Revision;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::WarningKind::{self, Conflict, LostDirectory};
+use kvstore_protocol::client::WarningKind::{self, Conflict, Corrupt, LostDirectory};
 use kvstore_testkit::setup::{
-    CALM, PATIENT, bootstrapped, client_of, eventually, kv, prepared, program, run, running, stop,
+    CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared, program,
+    run, running, stop,
 };
 use rustix::process::Signal;
 
+use crate::damaged_memory::{ALLOCATED, VALUE, flip_value};
 use crate::http::page;
 use crate::members::wait_until_durable;
+use crate::quota::wait_for_quota;
 use crate::second_cluster::start_with_join;
 use crate::stale_directories::{copy, exchange, grown_with_old_first_node, kill, put_back};
 
 /// The kinds of warnings that the states have, each with the metric that its alert reads.
-const GAUGES: [(WarningKind, &str); 2] =
-    [(Conflict, "kvstore_cluster_conflict"), (LostDirectory, "kvstore_data_directory_lost")];
+const GAUGES: [(WarningKind, &str); 3] = [
+    (Conflict, "kvstore_cluster_conflict"),
+    (Corrupt, "kvstore_corruption_alarm"),
+    (LostDirectory, "kvstore_data_directory_lost"),
+];
 
 /// The kind of a warning, and a part of its message.
 type Expected<'a> = (WarningKind, &'a str);
@@ -84,7 +91,7 @@ fn check_state(
 }
 
 /// Checks that all three nodes are healthy, have `value` under `key`, and accept a write.
-fn check_serves(cluster: &Cluster, value: &str) -> Result<()> {
+pub(crate) fn check_serves(cluster: &Cluster, value: &str) -> Result<()> {
     for node in 0..3 {
         wait_for_reports(cluster, node, "ok", None)?;
         let read = kv(cluster, node, "get key")?;
@@ -234,10 +241,12 @@ fn rebuild_from(cluster: &mut Cluster, source: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Old copies of a data directory.
-#[test]
-fn cluster_of_old_copies_names_the_newest_directory_once_it_hears_every_node() -> Result<()> {
-    const STRANDED: &str = "too many old copies";
+/// The reason with which `/readyz` fails while old copies prevent an election.
+const STRANDED: &str = "too many old copies";
+
+/// Returns a stopped cluster whose directories are all old copies, and its last revision. Node 2 has
+/// the newest copy. The latest directories are at [`copy_of`].
+fn cluster_of_old_copies() -> Result<(Cluster, Revision)> {
     let mut cluster = bootstrapped(3)?;
     let client = cluster.client()?;
     wait_until_durable(&cluster)?;
@@ -258,7 +267,30 @@ fn cluster_of_old_copies_names_the_newest_directory_once_it_hears_every_node() -
         kill(&mut cluster, node)?;
         exchange(&cluster, node, &copy_of(&cluster, node))?;
     }
+    Ok((cluster, last_revision))
+}
 
+#[test]
+fn cluster_of_old_copies_serves_again_on_its_latest_directories() -> Result<()> {
+    let (mut cluster, _) = cluster_of_old_copies()?;
+    let since = Instant::now();
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        let warning = (Conflict, "Put the latest directories back");
+        check_state(&mut cluster, node, since, STRANDED, warning)?;
+    }
+    for node in 0..3 {
+        kill(&mut cluster, node)?;
+        exchange(&cluster, node, &copy_of(&cluster, node))?;
+    }
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    check_serves(&cluster, "on none of the copies")
+}
+
+/// Promise: Old copies of a data directory.
+#[test]
+fn cluster_of_old_copies_names_the_newest_directory_once_it_hears_every_node() -> Result<()> {
+    let (mut cluster, last_revision) = cluster_of_old_copies()?;
     let since = Instant::now();
     for node in [0, 2] {
         cluster.start(node)?;
@@ -325,4 +357,59 @@ fn node_that_lost_its_directory_serves_again_once_it_is_moved_back() -> Result<(
     cluster.client()?.put("key", "new")?;
     fs::rename(moved, between(&advice, "its files in ", " were deleted")?)?;
     check_serves(&cluster, "new")
+}
+
+#[test]
+fn quarantined_node_is_repaired_once_the_voter_that_was_down_is_started() -> Result<()> {
+    let mut cluster = bootstrapped_with(3, &PATIENT)?;
+    cluster.client()?.put("key", VALUE)?;
+    cluster.wait_until_whole()?;
+    // The repair needs a majority of intact nodes, so the quarantine lasts while node 2 is down.
+    kill(&mut cluster, 1)?;
+    let since = Instant::now();
+    flip_value(&cluster, 2, ALLOCATED)?;
+    cluster.wait_for_line(2, since, |line| line.contains("this node is quarantined"))?;
+    for (node, readyz) in [(2, "quarantined"), (0, "ok")] {
+        wait_for_reports(&cluster, node, readyz, Some((Corrupt, "node 3 has corrupt data")))?;
+    }
+
+    cluster.start(1)?;
+    cluster.wait_for_line(2, since, |line| line.contains("this node is repaired"))?;
+    check_serves(&cluster, VALUE)
+}
+
+/// A bit flips in an entry that node 2 has stored but not applied, so its wrong data matches its
+/// digest. The cluster needs four voters: with three, storing the entry on node 2 would commit it.
+#[test]
+fn dispute_is_decided_once_the_voter_that_was_down_is_started() -> Result<()> {
+    let mut cluster = bootstrapped_with(4, &PATIENT)?;
+    wait_for_quota(&cluster)?;
+    let client = client_of(&cluster, &[0], TIMEOUT)?;
+    client.put("key", "old")?;
+    kill(&mut cluster, 3)?;
+    cluster.wait_until_whole()?;
+    // A snapshot waits until the three nodes have agreed. Only such nodes dispute each other's data.
+    (0..3).try_for_each(|node| succeed(&cluster, node, "snapshot"))?;
+
+    // `flip_value` misses a copy that crosses a page boundary.
+    let value = VALUE.repeat(2);
+    let (since, last_index) = (Instant::now(), cluster.status(0)?.last_index);
+    stop(&cluster, 2)?;
+    thread::scope(|scope| -> Result<()> {
+        let put = scope.spawn(|| client.put("key", value.clone()).map(drop));
+        eventually("the entry on node 2", || {
+            (cluster.status(1).ok()?.last_index > last_index).then_some(())
+        })?;
+        flip_value(&cluster, 1, 1)?;
+        cluster.signal(2, Signal::CONT)?;
+        Ok(put.join().expect("the put does not panic")?)
+    })?;
+    for node in 0..3 {
+        cluster.wait_for_line(node, since, |line| line.contains("this node's data differs"))?;
+        wait_for_reports(&cluster, node, "data differs", Some((Corrupt, "no majority confirms")))?;
+    }
+
+    cluster.start(3)?;
+    cluster.wait_for_line(1, since, |line| line.contains("this node is repaired"))?;
+    check_serves(&cluster, &value)
 }

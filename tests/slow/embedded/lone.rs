@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kvstore::client::{AuthError, Client, Error, Options, StoreError};
-use kvstore::{CertificateRequest, EmbeddedNode, Ending, NodeErrorKind, NodeOptions, NodeTls};
+use kvstore::{
+    CertificateRequest, Condition, EmbeddedNode, Ending, NodeErrorKind, NodeOptions, NodeTls,
+};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use kvstore_testkit::certificates::certify;
 use kvstore_testkit::setup::{eventually, prepared, run};
@@ -200,9 +202,16 @@ fn directory_moves_to_the_program_and_back_under_a_smaller_quota() -> Result<()>
     assert_eq!(client.get("11")?.value.map(|value| value.len()), Some(1 << 20));
     let error = eventually("the smaller quota", || client.put("more", vec![7; 1 << 20]).err())?;
     assert_matches!(error, Error::Store(StoreError::QuotaExceeded { .. }), "{error}");
+    let wait_for = |condition: Condition| {
+        eventually(&format!("{condition:?}"), || {
+            (node.state().condition == condition).then_some(())
+        })
+    };
+    wait_for(Condition::OutOfSpace)?;
+    assert!(node.state().to_string().contains("delete keys"), "{}", node.state());
     (0..12).try_for_each(|key| client.delete(format!("{key}")).map(drop))?;
     client.put("more", "fits")?;
-    Ok(())
+    wait_for(Condition::Serving)
 }
 
 #[test]

@@ -7,9 +7,9 @@ use std::{fs, process};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Consistency, MemberChange, NodeId};
 use kvstore::{Condition, EmbeddedNode, NodeErrorKind, NodeOptions, NodeState, Restore};
-use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
 use kvstore_testkit::bit_flips::flip_in_process;
-use kvstore_testkit::setup::{bootstrapped, client_of, eventually, prepared, running};
+use kvstore_testkit::setup::{bootstrapped, client_of, eventually, prepared, program, running};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -132,8 +132,9 @@ fn nodes_of_two_histories_report_a_conflict_and_the_lost_write_can_be_restored()
     check_serves(&second, "new")
 }
 
-#[test]
-fn old_copy_needs_a_replacement_and_then_serves() -> Result<()> {
+/// Returns a cluster whose node 3 is down, and has an old copy of its directory. The latest one is
+/// `latest` in the cluster's directory.
+fn with_old_third_node() -> Result<Cluster> {
     let mut cluster = bootstrapped(3)?;
     wait_until_durable(&cluster)?;
     let old = cluster.directory().join("old");
@@ -147,14 +148,112 @@ fn old_copy_needs_a_replacement_and_then_serves() -> Result<()> {
     cluster.start(1)?;
     cluster.wait_until_whole()?;
     kill(&mut cluster, 2)?;
-    put_back(&old, &cluster.data(2))?;
+    fs::rename(cluster.data(2), cluster.directory().join("latest"))?;
+    fs::rename(old, cluster.data(2))?;
+    Ok(cluster)
+}
 
+#[test]
+fn old_copy_needs_a_replacement_and_then_serves() -> Result<()> {
+    let cluster = with_old_third_node()?;
     let node = EmbeddedNode::start(options(&cluster, 2, 3))?;
     let state = wait_for_state(&node, false, "To replace node 3, stop it", "cluster_conflict")?;
     assert_eq!(state.condition, Condition::NeedsReplacement);
     assert!(!state.to_string().contains("--"), "an embedded node has no flags: {state}");
     drop(node);
     check_serves(&replace(&cluster, 2, 0)?, "value")
+}
+
+#[test]
+fn stranded_node_serves_again_on_its_latest_directory() -> Result<()> {
+    let mut cluster = with_old_third_node()?;
+    kill(&mut cluster, 1)?;
+    let node = EmbeddedNode::start(options(&cluster, 2, 3))?;
+    let state =
+        wait_for_state(&node, false, "Put the latest directories back", "cluster_conflict")?;
+    assert_eq!(state.condition, Condition::Conflict(state.to_string()));
+    assert!(state.to_string().contains("start node 2, which may"), "{state}");
+    drop(node);
+    put_back(&cluster.directory().join("latest"), &cluster.data(2))?;
+    check_serves(&EmbeddedNode::start(options(&cluster, 2, 3))?, "value")
+}
+
+#[test]
+fn superseded_only_voter_needs_a_replacement_and_then_serves() -> Result<()> {
+    let mut cluster = Cluster::new(program(), 3, |node, ports| list_of_others(node, &ports[..1]))?;
+    let old = cluster.directory().join("old");
+    let node = EmbeddedNode::start(options(&cluster, 0, 1))?;
+    node.client()?.with_timeout(TIMEOUT).put("key", "old")?;
+    node.shutdown()?;
+    copy(&cluster.data(0), &old)?;
+    for node in 0..3 {
+        let mut command = cluster.command(node);
+        command.arg("--join");
+        cluster.start_as(node, command)?;
+    }
+    for words in ["member add 2 --wait", "member add 3 --wait", "put key new"] {
+        let ended = kvstore_testkit::setup::kv(&cluster, 0, words)?;
+        ensure!(ended.status == 0, "{words}: {ended:?}");
+    }
+    cluster.wait_until_whole()?;
+    kill(&mut cluster, 0)?;
+    put_back(&old, &cluster.data(0))?;
+
+    let node = EmbeddedNode::start(options(&cluster, 0, 1))?;
+    let state = wait_for_state(&node, false, "has a later list of members", "cluster_conflict")?;
+    assert_eq!(state.condition, Condition::NeedsReplacement);
+    assert!(state.to_string().contains("To replace node 1, stop it"), "{state}");
+    drop(node);
+    check_serves(&replace(&cluster, 0, 1)?, "new")
+}
+
+#[test]
+fn node_that_lost_its_directory_serves_again_once_it_is_moved_back() -> Result<()> {
+    let (mut cluster, _) = running(3)?;
+    cluster.client()?.put("key", "old")?;
+    wait_until_durable(&cluster)?;
+    kill(&mut cluster, 2)?;
+    let node = EmbeddedNode::start(options(&cluster, 2, 3))?;
+    check_serves(&node, "old")?;
+    let moved = cluster.directory().join("moved");
+    fs::rename(cluster.data(2), &moved)?;
+    let state = wait_for_state(&node, false, "Move them back", "data_directory_lost")?;
+    assert_eq!(state.condition, Condition::DirectoryLost);
+    client_of(&cluster, &[0, 1], TIMEOUT)?.put("key", "new")?;
+    fs::rename(moved, cluster.data(2))?;
+    // A stale read may return the old value until the node has applied the write.
+    let stale = node.client()?.with_consistency(Consistency::Stale);
+    eventually("the new value", || stale.get_text("key").ok()?.value.filter(|it| it == "new"))?;
+    check_serves(&node, "new")
+}
+
+#[test]
+fn node_waits_for_a_missing_member_and_serves_once_it_is_started() -> Result<()> {
+    let mut cluster = prepared(2)?;
+    let node = EmbeddedNode::start(options(&cluster, 0, 2))?;
+    let waiting = Condition::WaitingForMembers(vec![cluster.endpoint(1)]);
+    let state = eventually("the missing member", || {
+        Some(node.state()).filter(|it| it.condition == waiting)
+    })?;
+    assert!(!state.is_serving && state.to_string().contains(&cluster.endpoint(1)), "{state}");
+    cluster.start(1)?;
+    node.client()?.with_timeout(TIMEOUT).put("key", "value")?;
+    check_serves(&node, "value")
+}
+
+#[test]
+fn node_that_is_not_invited_serves_once_it_is_added() -> Result<()> {
+    let mut cluster = Cluster::new(program(), 3, |node, ports| list_of_others(node, &ports[..2]))?;
+    (0..2).try_for_each(|node| cluster.start(node))?;
+    client_of(&cluster, &[0, 1], TIMEOUT)?.put("key", "value")?;
+    let node = EmbeddedNode::start(options(&cluster, 2, 3).with_join())?;
+    let state = eventually("the cluster's rejection", || {
+        Some(node.state()).filter(|it| it.condition == Condition::NotInvited)
+    })?;
+    assert!(!state.is_serving && state.to_string().contains("add it to the cluster"), "{state}");
+    let added = kvstore_testkit::setup::kv(&cluster, 0, "member add 3 --wait")?;
+    ensure!(added.status == 0, "{added:?}");
+    check_serves(&node, "value")
 }
 
 #[test]
