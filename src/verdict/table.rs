@@ -169,9 +169,9 @@ table! {
             };
             format!(
                 "no leader can be elected, because there is an old copy of the data directory on \
-                 {copies}. Put the latest directories back or, if they are lost, {remedy}. Keep \
-                 all directories, because each may have writes that the others lack. See \"After a \
-                 rollback\" in docs/operating/operations.md"
+                 {copies}. Put the latest directories back, or {remedy}. Keep all directories, \
+                 because each may have writes that the others lack. See \"After a rollback\" in \
+                 docs/operating/operations.md"
             )
         },
     }

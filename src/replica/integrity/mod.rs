@@ -254,7 +254,7 @@ impl Integrity {
         let quarantined = raft.status().quarantined().keys().map(move |&member| {
             let message = format!(
                 "node {} has corrupt data, and serves no clients until it is repaired or \
-                 restarted",
+                 restarted. A repair needs a majority of other nodes, so start any that is down",
                 names.label(member.id)
             );
             warning(member, message)
@@ -271,7 +271,7 @@ impl Integrity {
             } else {
                 let message = format!(
                     "the data of node {} differs from that of node {}, and no majority \
-                     confirms it",
+                     confirms it: start any member that is down",
                     names.label(local.id),
                     names.label(peer.id)
                 );

@@ -375,7 +375,7 @@ fn connection_is_outdated_once_the_client_has_another_certificate() {
     let alice = OnDisk::new(Role::Client, &ca, &ca.issue("alice", &[]));
     let [tls, _] = connect(&alice.credential, &ca.node(HOST));
     alice.replace("pem", "damaged");
-    assert!(!tls.differs_from(&alice.credential) && tls.uses_other_than(&ca.client("alice")));
+    assert!(!tls.differs_from(&alice.credential) && tls.differs_from(&ca.client("alice")));
     alice.replace("pem", &TestCa::new().issue("alice", &[]));
     assert!(tls.differs_from(&alice.credential) && tls.recheck().is_ok());
 }
