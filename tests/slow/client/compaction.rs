@@ -111,7 +111,7 @@ fn lock_command_names_the_error_that_has_ended_the_watch_of_its_key() {
     let expected = error.to_string();
     let node = FakeNode::alone(Box::new(move |request| match &request.body {
         RequestBody::Write(write) => grant(&write.operation),
-        RequestBody::Watch { .. } => reject(RequestError::Store(error.clone())),
+        RequestBody::Watch { .. } => reject(RequestError::Store(error)),
         _ => Reaction::Ignore,
     }));
     let (_, _, stderr) = line(&node.address, "lock job --ttl 1h -- sleep 600");
