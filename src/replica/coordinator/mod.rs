@@ -148,7 +148,8 @@ pub struct Replica {
     is_scan_due: bool,
     /// Whether this node was [disputed](Replica::is_disputed) at the end of the last turn.
     was_disputed: bool,
-    /// Whether it [awaited its first comparison](Replica::awaits_comparison) then.
+    /// Whether this node [awaited its first comparison](Replica::awaits_comparison) at the end of the
+    /// last turn.
     was_unchecked: bool,
     peer_evidence: PeerEvidence,
 

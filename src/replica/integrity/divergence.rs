@@ -7,10 +7,10 @@
 //!
 //! Each member therefore sends its [lineage](kvstore_wire::lineage) before anything else on a
 //! new link, and again when it commits the first entry of a term. Members that reject a link because
-//! of a rollback attach it to the rejection. Members whose lineages have
-//! diverged ignore each other's messages, so neither log changes. If one side keeps a leader and the
-//! other has none, the nodes without a leader stop. A member that was put back to before cluster
-//! version 5 sends no lineage, so each received snapshot is checked too.
+//! of a rollback attach it to the rejection. Members whose lineages have diverged ignore each other's
+//! messages, so neither log changes. If one side keeps a leader and the other has none, the nodes
+//! without a leader stop. A member that was put back to before cluster version 5 sends no lineage, so
+//! each received snapshot is checked too.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;

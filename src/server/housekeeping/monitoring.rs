@@ -33,24 +33,28 @@ impl Monitoring {
         let verdict = replica.verdict(now);
         let is_serving = verdict.not_ready_reason().is_none();
         let has_flipped = is_serving != self.state.is_serving;
-        let (leader, used_bytes, quota_bytes) =
-            (replica.leader().map(|leader| leader.id), store.live_bytes(), store.quota_bytes());
         // A caller that sees the node serve must find metrics that say so too.
         if now >= self.metrics_at || has_flipped {
             self.metrics_at = now + REPORT_PERIOD;
             self.monitor.on_metrics(node.metrics().page.finish());
         }
-        let (condition, text) =
-            if has_flipped || now >= self.condition_at || verdict.holds(State::Leaving) {
-                self.condition_at = now + CONDITION_PERIOD;
-                verdict.state().describe(&replica.facts())
-            } else {
-                (self.state.condition.clone(), self.state.text.clone())
-            };
-        let state = NodeState { is_serving, condition, leader, used_bytes, quota_bytes, text };
-        if state != self.state {
-            self.monitor.on_state(&state);
-            self.state = state;
+        let state = &mut self.state;
+        let mut has_changed = update(&mut state.is_serving, is_serving)
+            | update(&mut state.leader, replica.leader().map(|leader| leader.id))
+            | update(&mut state.used_bytes, store.live_bytes())
+            | update(&mut state.quota_bytes, store.quota_bytes());
+        if has_flipped || now >= self.condition_at || verdict.holds(State::Leaving) {
+            self.condition_at = now + CONDITION_PERIOD;
+            let (condition, text) = verdict.state().describe(&replica.facts());
+            has_changed |= update(&mut state.condition, condition) | update(&mut state.text, text);
+        }
+        if has_changed {
+            self.monitor.on_state(state);
         }
     }
+}
+
+/// Sets `field` to `value`, and returns whether that has changed it.
+fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
+    std::mem::replace(field, value) != *field
 }

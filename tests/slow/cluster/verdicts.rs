@@ -192,7 +192,7 @@ fn two_old_copies_keep_serving_and_the_displaced_node_restores_the_lost_writes()
     const IGNORE: Expected = (Conflict, "ignore each other");
     let mut cluster = rolled_back_majority()?;
     let since = Instant::now();
-    // A node exits after three election timeouts, so long ones keep the conflict open.
+    // A node exits after three election timeouts, so a high timeout keeps the conflict open.
     let mut patient = cluster.command(0);
     patient.args(PATIENT);
     cluster.start_as(0, patient)?;

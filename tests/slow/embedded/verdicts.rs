@@ -111,7 +111,7 @@ fn nodes_of_two_histories_report_a_conflict_and_the_lost_write_can_be_restored()
     cluster.start(2)?;
     client_of(&cluster, &[1, 2], TIMEOUT)?.put("key", "new")?;
 
-    // A node ends after three election timeouts, so long ones keep the conflict open.
+    // A node ends after three election timeouts, so a high timeout keeps the conflict open.
     let seconds = Duration::from_secs;
     let patient = options(&cluster, 0, 3).with_timing(seconds(1), seconds(30)..seconds(60));
     let first = EmbeddedNode::start(patient)?;
