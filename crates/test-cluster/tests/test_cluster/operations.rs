@@ -80,6 +80,8 @@ fn leadership_is_transferred_and_a_removal_needs_force_to_give_up_the_spare_vote
     let client = cluster.client();
     assert_eq!(client.members()?.value.members.len(), 3);
     client.transfer_leadership(NodeId(2))?;
+    // A node reports its state at the end of a turn, which can be after that turn's responses.
+    cluster.wait_for_state(NodeId(2), |state| state.leader == Some(NodeId(2)));
     assert_eq!(cluster.leader(), NodeId(2));
     let error = client.change_members(&MemberChange::remove([NodeId(3)])).unwrap_err();
     assert_matches!(error, Error::Rejected { reason: Rejection::Members, .. }, "{error}");
