@@ -7,7 +7,7 @@ use kvstore_core::types::{ClusterTime, LeaseId, Term};
 use kvstore_wire::layout::layout;
 
 use super::{LEASE_DOMAIN, LeaseRecord};
-use crate::store::{Hash64, Keyed, Leaves, Tree};
+use crate::store::{Hash64, Keyed, Leaves, SelfKeyed, Tree};
 
 /// What the log says about the deadline of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,26 +250,8 @@ impl Keyed for EndedTerm {
     }
 }
 
-impl Keyed for Due {
-    type Key = Self;
+impl SelfKeyed for Due {}
 
-    fn key(&self) -> &Self {
-        self
-    }
-}
+impl SelfKeyed for FirstDue {}
 
-impl Keyed for FirstDue {
-    type Key = Self;
-
-    fn key(&self) -> &Self {
-        self
-    }
-}
-
-impl Keyed for Renewed {
-    type Key = Self;
-
-    fn key(&self) -> &Self {
-        self
-    }
-}
+impl SelfKeyed for Renewed {}

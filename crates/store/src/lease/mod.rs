@@ -31,7 +31,7 @@ use kvstore_wire::layout::layout;
 pub(super) use self::deadlines::EndedTerm;
 pub use self::deadlines::Extension;
 use self::deadlines::{Deadline, Deadlines};
-use super::store::{Hash64, Keyed, Leaves, Tree};
+use super::store::{Hash64, Keyed, Leaves, SelfKeyed, Tree};
 
 /// The hash seeds (domains) for the digest of a lease and for generated lease ids.
 const LEASE_DOMAIN: u64 = 20;
@@ -454,13 +454,7 @@ impl Keyed for LeaseRecord {
     }
 }
 
-impl Keyed for Attachment {
-    type Key = Self;
-
-    fn key(&self) -> &Self {
-        self
-    }
-}
+impl SelfKeyed for Attachment {}
 
 impl Keyed for Grants {
     type Key = Share;

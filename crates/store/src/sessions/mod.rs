@@ -90,7 +90,7 @@ pub(super) use receipt::{MAX_TRACE_BYTES, Receipt, Summary};
 pub(super) use session::SessionState;
 use session::{Totals, WriteStatus, kept_bytes};
 
-use super::store::{Keyed, Leaves, Tree};
+use super::store::{Leaves, SelfKeyed, Tree};
 
 /// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of
 /// the event loop short. If more have expired, the leader proposes another entry immediately. Like
@@ -521,13 +521,7 @@ impl Table {
     }
 }
 
-impl Keyed for Deadline {
-    type Key = Self;
-
-    fn key(&self) -> &Self {
-        self
-    }
-}
+impl SelfKeyed for Deadline {}
 
 #[cfg(test)]
 mod tests {

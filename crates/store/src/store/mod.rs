@@ -16,7 +16,7 @@ pub use pair::Pair;
 pub(super) use pair::{Hashed, SharedValue, put_varint, take_varint};
 pub(crate) use span::Spans;
 pub use span::{End, Span};
-pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
+pub(super) use tree::{Keyed, Leaf, Leaves, SelfKeyed, SharedLeaf, Tree};
 
 /// The cost of finding, adding or removing a pair of any size, in the unit of
 /// [`Store::work_bytes`].

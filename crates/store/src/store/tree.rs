@@ -490,6 +490,17 @@ pub(crate) trait Keyed: Clone {
     fn key(&self) -> &Self::Key;
 }
 
+/// An item that is its own key, so that a tree of such items is a set.
+pub(crate) trait SelfKeyed: Ord + Clone {}
+
+impl<T: SelfKeyed> Keyed for T {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
 impl<T: Keyed> Leaf for Vec<T> {
     type Key = T::Key;
     type Separator = T::Key;
