@@ -196,13 +196,16 @@ impl MessageBus {
     /// Returns whether the connection to `node` has unread input, or a frame that is still
     /// arriving.
     pub(super) fn has_unread(&self, node: Member) -> bool {
-        self.links.has_unread(&self.connections, node)
+        let link = self.link(node).and_then(|id| self.connections.get(id));
+        let (now, heartbeat) = (self.connections.now(), self.links.peers.heartbeat());
+        link.is_some_and(|link| link.has_input() || link.may_end_soon(now, heartbeat))
     }
 
-    /// Returns whether `node` is connected, and its connection has neither unread input nor an
-    /// incomplete frame.
+    /// Returns whether `node` has a link with neither unread input nor an incomplete frame. A frame
+    /// that has stopped arriving is not [unread](Self::has_unread), but it is still incomplete.
     pub(super) fn is_drained(&self, node: Member) -> bool {
-        self.links.is_drained(&self.connections, node)
+        let link = self.link(node).and_then(|id| self.connections.get(id));
+        link.is_some_and(|link| !link.has_input() && link.awaits_input_since().is_none())
     }
 
     /// Closes connections whose certificate is no longer accepted and releases closed sockets, up

@@ -5,9 +5,7 @@ use std::net::SocketAddr;
 
 use kvstore_core::time::Instant;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{
-    Confirmation, ConnectionResult, DialBack, DialNumber, PeerHello, Reject,
-};
+use kvstore_protocol::hello::{Confirmation, ConnectionResult, DialBack, DialNumber, PeerHello};
 use kvstore_protocol::peer::JoinRequest;
 use kvstore_wire::entry::{Member, MemberRecord};
 
@@ -53,13 +51,6 @@ impl Peers {
         }
         let why = "no address is known for it; if it is a member, add its address to the peer list";
         Err(not_confirmed(&self.view, claimed.id, why))
-    }
-
-    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if
-    /// the connection is not awaiting verification.
-    #[must_use]
-    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
-        self.verifier().rejection_of_overdue(claim)
     }
 
     /// Returns the unverified connections, together with the state by which they are judged.

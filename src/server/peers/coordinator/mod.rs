@@ -290,7 +290,7 @@ impl Peers {
             self.links.resend_configuration(|_| true);
         }
         if previous.configurations.last() != self.view.membership.configurations.last() {
-            for (node, _) in self.links.by_member().clone() {
+            for node in Vec::from_iter(self.links.links().map(|link| link.member())) {
                 self.introduce(node);
             }
         }

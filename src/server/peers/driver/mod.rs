@@ -236,7 +236,7 @@ impl PeerDriver {
             self.unverified_at.retain(|id, _| self.peers.view().membership.record(*id).is_some());
             self.unverified_at.insert(member, (now, advertised));
         }
-        let rejection = self.peers.rejection_of_overdue(id);
+        let rejection = self.peers.verifier().rejection_of_overdue(id);
         self.end(connections, id, rejection.map_or(CloseCause::TimedOut, CloseCause::Rejecting));
     }
 
@@ -371,21 +371,6 @@ impl PeerDriver {
         // A link between two followers carries no heartbeats, but it does carry a status message at
         // least every ten heartbeat intervals. So a longer timeout applies to such links.
         link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.timeouts.idle()))
-    }
-
-    /// Returns whether the link to `node` has unread input, or a frame that is still arriving.
-    pub(crate) fn has_unread(&self, connections: &Connections, node: Member) -> bool {
-        let link = self.peers.link(node).and_then(|id| connections.get(id));
-        link.is_some_and(|link| {
-            link.has_input() || link.may_end_soon(connections.now(), self.peers.heartbeat())
-        })
-    }
-
-    /// Returns whether `node` has a link with neither unread input nor an incomplete frame. A frame
-    /// that has stopped arriving is not [unread](Self::has_unread), but it is still incomplete.
-    pub(crate) fn is_drained(&self, connections: &Connections, node: Member) -> bool {
-        let link = self.peers.link(node).and_then(|id| connections.get(id));
-        link.is_some_and(|link| !link.has_input() && link.awaits_input_since().is_none())
     }
 
     /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances

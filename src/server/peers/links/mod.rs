@@ -114,10 +114,6 @@ impl LinkTable {
         self.links.values().map(|link| &self.handshaken[link])
     }
 
-    pub(super) fn by_member(&self) -> &LiteMap<Member, ConnectionId> {
-        &self.links
-    }
-
     pub(super) fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.get(&node).copied()
     }

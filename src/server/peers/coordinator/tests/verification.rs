@@ -246,6 +246,7 @@ fn claim_timeout_names_the_address_that_was_dialled_back() {
     let mut peers = bootstrapped(1);
     peers.on_hello(at(0), connection(2), None, dialling(2, hello(2, 1))).unwrap();
     let message = peers
+        .verifier()
         .rejection_of_overdue(connection(2))
         .expect("an unconfirmed claim has a rejection")
         .message;
@@ -254,7 +255,7 @@ fn claim_timeout_names_the_address_that_was_dialled_back() {
         "{message}"
     );
     peers.on_hello(at(0), connection(3), Some(1), hello(3, 1)).unwrap();
-    assert_eq!(peers.rejection_of_overdue(connection(3)), None);
+    assert_eq!(peers.verifier().rejection_of_overdue(connection(3)), None);
 }
 
 /// Returns the hello of a member that advertises a different address than the log records.
