@@ -195,7 +195,7 @@ fn listed_elsewhere(facts: &ClusterFacts, id: NodeId, address: &str) -> String {
     )
 }
 
-/// Plans `member add`, which also cancels a pending removal.
+/// Plans `member add` for a node that is already listed, which cancels a pending removal.
 fn add(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -224,8 +224,7 @@ fn add(
             ));
         }
         Some(record) if record.goal == Some(Goal::Leave) => with_record(now, id, stay),
-        Some(_) => return Ok(ChangePlan::Nothing),
-        None => with_records(now, |records| records.push(invited(id, read_only))),
+        _ => return Ok(ChangePlan::Nothing),
     })
 }
 

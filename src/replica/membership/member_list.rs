@@ -168,11 +168,10 @@ pub(super) fn describe_next_steps(
 ) -> String {
     match change {
         MemberChange::Add { id, .. } => match now.record(*id) {
-            None => format!("node {} is invited", names.label(*id)),
-            Some(record) if record.directory.is_none() && record.goal.is_none() => {
-                format!("node {} is invited", names.label(*id))
+            Some(record) if record.directory.is_some() || record.goal.is_some() => {
+                format!("node {} remains a member", names.label(*id))
             }
-            Some(_) => format!("node {} remains a member", names.label(*id)),
+            _ => format!("node {} is invited", names.label(*id)),
         },
         MemberChange::Promote { id } => {
             format!("node {} becomes a voter once it has caught up", names.label(*id))
