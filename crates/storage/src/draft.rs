@@ -16,6 +16,7 @@ pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
 pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// A snapshot file that no log record refers to yet.
+#[derive(Default)]
 pub(super) struct Draft {
     /// The open file, or `None` until the first write creates it.
     file: Option<FileHandle>,
@@ -31,11 +32,6 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Returns an empty draft. The file is created by the first write.
-    pub(super) fn new() -> Self {
-        Self { file: None, written_bytes: 0, checksum: 0, source: None, name: None }
-    }
-
     /// Queues more bytes to write. Pass the final `name` together with the last bytes of the file.
     pub(super) fn give(&mut self, source: DraftSource, name: Option<String>) {
         assert!(

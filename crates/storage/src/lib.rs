@@ -236,8 +236,7 @@ pub fn is_node_file_name(name: &str) -> bool {
         || [journal::JOURNAL, journal::UNFINISHED_JOURNAL].contains(&name)
         || name == spares::SPARE
         || spares::is_recycled_name(name)
-        || wal::segment_number(name).is_some()
-        || is_snapshot_name(name)
+        || is_log_or_snapshot(name)
         || name == restore::UNFINISHED_RESTORE
 }
 

@@ -111,7 +111,7 @@ impl Storage {
         state: impl Iterator<Item = Bytes> + Send + 'static,
     ) {
         self.abandon_snapshot();
-        let mut draft = Draft::new();
+        let mut draft = Draft::default();
         let name = snapshot_name(snapshot.index);
         draft.give(Box::new(snapshot_file::encode(&snapshot, state)), Some(name));
         self.writing =
@@ -123,7 +123,7 @@ impl Storage {
     pub fn begin_receive(&mut self, id: SnapshotId) {
         self.abandon_snapshot();
         let content = Content::Partial(id, SnapshotCheck::begin(Some(id)));
-        self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::new()));
+        self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::default()));
     }
 
     /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when
