@@ -29,7 +29,7 @@ pub(super) fn open(
     }
     let ports = take_ports(&config, &context)?;
     let listener = ports.address().map_err(StartError::from)?;
-    if config.takes_free_port {
+    if config.bootstrap.takes_free_port {
         config.advertise = listener.to_string();
     }
     let disk = FileDisk::for_recovery(&config.data_dir)?;

@@ -11,7 +11,7 @@ use super::advice::{JOIN_ADVICE, describe_config};
 use super::error::{NodeError, NodeErrorKind};
 use crate::replica::UserOptions;
 use crate::server::config::{ConfigError, DEFAULT_HOST, NodeTls, ServerConfig, Tenancy, Timing};
-use crate::server::peers::PeerEntry;
+use crate::server::peers::{BootstrapOptions, PeerEntry};
 use crate::server::{PasswordError, read_root_hash};
 
 const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
@@ -197,7 +197,7 @@ impl NodeOptions {
 
     /// Checks the options, and returns the node's configuration.
     pub(super) fn into_config(self) -> Result<ServerConfig, NodeError> {
-        let Self { id, memory_bytes, max_connections, .. } = self;
+        let Self { id, memory_bytes, max_connections, join, new_cluster, .. } = self;
         require(memory_bytes >= MIN_MEMORY_BYTES, || {
             format!(
                 "invalid memory budget of {memory_bytes} bytes: it must be at least {MIN_MEMORY_BYTES}"
@@ -209,7 +209,7 @@ impl NodeOptions {
         let (advertise, peers) = self.addresses()?;
         let listen =
             self.listen_address.as_deref().map(canonical).transpose()?.or(advertise.clone());
-        require(!self.join || listen.is_some(), || {
+        require(!join || listen.is_some(), || {
             "`with_join` needs `with_members`, so that the nodes can find each other".into()
         })?;
         let takes_free_port = listen.is_none();
@@ -221,16 +221,14 @@ impl NodeOptions {
         let directory = path::absolute(&self.directory).map_err(invalid_path)?;
         let mut config = ServerConfig {
             advertise: advertise.unwrap_or_else(|| listen.clone()),
-            takes_free_port,
-            join: self.join,
+            bootstrap: BootstrapOptions { join, takes_free_port, new_cluster },
             // A test cluster sets `join` itself at every later start.
-            join_advice: self.new_cluster.is_none().then_some(JOIN_ADVICE),
+            join_advice: new_cluster.is_none().then_some(JOIN_ADVICE),
             timing: self.timing,
             users,
             tenancy: Tenancy::Embedded { max_connections },
             tls: self.tls.map(NodeTls::into_absolute).transpose().map_err(invalid_path)?,
             insecure: self.insecure,
-            new_cluster: self.new_cluster,
             ..ServerConfig::new(NodeId(id), listen, directory, memory_bytes)
         };
         let checked = config.check().and_then(|()| config.set_peers(peers));
@@ -304,7 +302,7 @@ mod tests {
         let config = lone().with_members(2, members).into_config().unwrap();
         assert_eq!([&config.listen, &config.advertise], ["[::1]:9002"; 2]);
         assert_eq!(Vec::from_iter(config.peers.iter().map(|it| &it.address)), ["127.0.0.1:9001"]);
-        assert!(!config.takes_free_port);
+        assert!(!config.bootstrap.takes_free_port);
     }
 
     #[test]

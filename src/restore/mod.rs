@@ -160,7 +160,8 @@ impl Source {
         let cluster = self.cluster.restored(rand::random());
         reject_directories_in(&config.data_dir).map_err(RestoreError::from)?;
         let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
-        let address = if config.takes_free_port { String::new() } else { config.advertise.clone() };
+        let takes_free_port = config.bootstrap.takes_free_port;
+        let address = if takes_free_port { String::new() } else { config.advertise.clone() };
         let configuration =
             Configuration::bootstrap(cluster, VersionRange::SUPPORTED.highest, [(member, address)]);
         let configuration = configuration.context("cannot create a single-member configuration")?;

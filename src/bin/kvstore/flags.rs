@@ -13,7 +13,7 @@ use kvstore::unstable::server::config::{
     ConfigError, DEFAULT_HOST, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig,
     Timing, UserFlags,
 };
-use kvstore::unstable::server::peers::PeerEntry;
+use kvstore::unstable::server::peers::{BootstrapOptions, PeerEntry};
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -161,7 +161,7 @@ impl Flags {
         let mut config = ServerConfig {
             advertise: self.advertise.map_or(Ok(listen.clone()), advertise)?,
             replacement_advice,
-            join: self.join,
+            bootstrap: BootstrapOptions { join: self.join, ..BootstrapOptions::default() },
             join_advice: Some("Restart it with --join, and keep that flag"),
             timing: timing(self.heartbeat_ms, &self.election_ms)?,
             snapshot_log_bytes: snapshot_log_kib << 10,

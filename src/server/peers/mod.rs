@@ -65,7 +65,7 @@ mod links;
 mod trust;
 
 pub use self::addresses::{PeerEntry, warn_of_list};
-pub use self::bootstrap::dial_wait;
+pub use self::bootstrap::{BootstrapOptions, dial_wait};
 #[cfg(test)]
 pub(super) use self::coordinator::tests;
 pub use self::coordinator::{Guest, Peers};

@@ -123,7 +123,8 @@ fn create_node(
     if ports.encryption.credential().is_some() {
         replica.note_tls();
     }
-    if let Some(advice) = config.join_advice.filter(|_| !config.join && config.peers.is_empty()) {
+    let joins = config.bootstrap.join;
+    if let Some(advice) = config.join_advice.filter(|_| !joins && config.peers.is_empty()) {
         replica.note_lone_bootstrap(advice);
     }
     check_key(config, &replica, &key)?;
@@ -133,8 +134,7 @@ fn create_node(
     replica.journal().set_wall_clock(now, Clock::unix_time());
     replica.journal().open(now);
     // The only member of a cluster that is about to grow, as after a restore, lists the new nodes.
-    let is_growing =
-        config.join && replica.configuration().is_some_and(|it| it.records().len() == 1);
+    let is_growing = joins && replica.configuration().is_some_and(|it| it.records().len() == 1);
     if !is_growing {
         peers::warn_of_list(&config.peers, replica.configuration(), replica.reports().names());
     }
@@ -170,18 +170,7 @@ fn create_node(
         random.random(),
     );
     peers.set_replacement_advice(config.replacement_advice);
-    if let Some(cluster) = config.new_cluster {
-        peers.plan_bootstrap(cluster);
-    }
-    if !config.is_loopback() {
-        peers.expect_remote_dials();
-    }
-    if config.takes_free_port {
-        peers.stay_alone();
-    }
-    if config.join {
-        peers.forbid_bootstrap();
-    }
+    peers.configure_bootstrap(config.bootstrap, config.is_loopback());
     if config.rollback_policy == RollbackPolicy::ProgramResolves {
         peers.leave_rollbacks_to_program();
     }
@@ -214,7 +203,7 @@ fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<
 fn check_lone_node(config: &ServerConfig, replica: &Replica) -> Result<(), StartError> {
     let voters = replica.configuration().into_iter().flat_map(|latest| latest.voters());
     let others = voters.filter(|voter| voter.id != config.node).count();
-    if config.takes_free_port && others > 0 {
+    if config.bootstrap.takes_free_port && others > 0 {
         return Err(StartError::NotAlone { directory: config.data_dir.display().to_string() });
     }
     Ok(())

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use kvstore_core::time::{Duration, millis};
-use kvstore_core::types::{ClusterId, NodeId};
+use kvstore_core::types::NodeId;
 use kvstore_net::PortOptions;
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -21,7 +21,7 @@ pub use super::tls_files::NodeTls;
 pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
 use crate::server::conn::{Limits, ListenerRole};
-use crate::server::peers::{PeerEntry, ReplacementAdvice};
+use crate::server::peers::{BootstrapOptions, PeerEntry, ReplacementAdvice};
 
 /// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";
@@ -84,8 +84,6 @@ pub struct ServerConfig {
     pub node: NodeId,
     /// The `HOST:PORT` to listen on.
     pub listen: String,
-    /// Whether the port in `listen` is 0, so that the node takes a free one and has no other members.
-    pub takes_free_port: bool,
     /// Further `HOST:PORT` addresses to listen on, in the same way.
     pub also_listen: Vec<String>,
     /// The socket options of all listeners.
@@ -101,14 +99,14 @@ pub struct ServerConfig {
     pub replacement_advice: ReplacementAdvice,
     /// The other nodes to dial. See [`Self::set_peers`].
     pub peers: Vec<PeerEntry>,
-    /// Whether the node must never bootstrap a cluster.
-    pub join: bool,
+    /// When the node may bootstrap a cluster.
+    pub bootstrap: BootstrapOptions,
     /// The first listed peer that contradicts this node, and so is not in `peers`. See
     /// [`Self::peer_conflict`].
     pub conflicting_peer: Option<PeerEntry>,
-    /// The sentence that tells the operator how to set [`Self::join`]. A node with neither that nor
-    /// peers then refuses to grow a cluster of one. It is `None` if the program has its own means
-    /// against a second cluster.
+    /// The sentence that tells the operator how to set [`BootstrapOptions::join`]. A node with
+    /// neither that nor peers then refuses to grow a cluster of one. It is `None` if the program has
+    /// its own means against a second cluster.
     pub join_advice: Option<&'static str>,
     /// The directory that holds all durable state.
     pub data_dir: PathBuf,
@@ -145,9 +143,6 @@ pub struct ServerConfig {
     pub fsync: bool,
     /// The TLS of a listener that serves only peers, in place of `tls`.
     pub peer_tls: Option<Credential>,
-    /// A unique id for the cluster, if the caller has ruled out that one exists already. A node
-    /// with an empty log then bootstraps as soon as its peers agree.
-    pub new_cluster: Option<ClusterId>,
 }
 
 /// What happens when a node finds that it, or its cluster, has lost committed entries.
@@ -233,14 +228,13 @@ impl ServerConfig {
             node,
             advertise: listen.clone(),
             listen,
-            takes_free_port: false,
             also_listen: Vec::new(),
             port_options: PortOptions::default(),
             role: ListenerRole::Both,
             contact_of: None,
             replacement_advice,
             peers: Vec::new(),
-            join: false,
+            bootstrap: BootstrapOptions::default(),
             conflicting_peer: None,
             join_advice: None,
             data_dir,
@@ -259,7 +253,6 @@ impl ServerConfig {
             insecure: false,
             fsync: true,
             peer_tls: None,
-            new_cluster: None,
         }
     }
 

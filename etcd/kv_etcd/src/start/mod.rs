@@ -314,7 +314,7 @@ impl Start<'_> {
         }
         self.store = Some(self.directory.joining_store(self.store.take(), record, &peers)?);
         self.set_peers(peers);
-        self.config.join = true;
+        self.config.bootstrap.join = true;
         Ok(())
     }
 

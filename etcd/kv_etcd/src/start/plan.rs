@@ -168,7 +168,7 @@ impl Start<'_> {
         let left_out = if is_clone { Vec::new() } else { left_out };
         let history = History { is_alone, discarded: Vec::new(), left_out };
         let Some(Import { state, .. }) = plan.data else {
-            self.config.new_cluster = Some(new_cluster_id(plan.cluster));
+            self.config.bootstrap.new_cluster = Some(new_cluster_id(plan.cluster));
             return self.directory.write(Marker::History, &history);
         };
         let Verdict { importers, unconfirmed } =

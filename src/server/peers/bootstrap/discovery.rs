@@ -15,6 +15,20 @@ use super::dial_wait::dial_wait_pauses;
 use crate::server::peers::addresses::{AddressBook, Dialler};
 use crate::server::peers::identity::ClusterView;
 
+/// What a program knows about whether its node may bootstrap a cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BootstrapOptions {
+    /// Whether the node must never bootstrap, alone or with others.
+    pub join: bool,
+    /// Whether the node listens on port 0, and so takes a free port at each start. It then rejects
+    /// all other nodes, and does not wait for a dial from an existing cluster.
+    pub takes_free_port: bool,
+    /// A unique id for the cluster, if the program has ruled out that one exists already. The node
+    /// then neither waits for a dial from an existing cluster, nor lets one prevent the bootstrap.
+    /// With `None`, the id is random.
+    pub new_cluster: Option<ClusterId>,
+}
+
 /// This node's progress towards bootstrapping a cluster. It applies the rules in [`decision`] to
 /// what the nodes in `--peers` have reported.
 #[derive(Debug)]
@@ -24,9 +38,7 @@ pub(crate) struct Discovery {
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
     veto: Option<Veto>,
-    /// The id for the new cluster, if the caller has supplied one after ruling out that a cluster
-    /// exists already. With `None`, the id is random.
-    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) options: BootstrapOptions,
 }
 
 impl Discovery {
@@ -35,20 +47,15 @@ impl Discovery {
             announced: BTreeSet::new(),
             has_bootstrapped: false,
             veto: Some(Veto::Delay(dial_wait_pauses(true))),
-            cluster: None,
+            options: BootstrapOptions::default(),
         }
     }
 
-    pub(crate) fn forbid_bootstrap(&mut self) {
-        self.veto = Some(Veto::Join);
-    }
-
-    /// Lengthens the wait for a dial from an existing cluster, because other machines can reach this
-    /// node.
-    pub(crate) fn expect_remote_dials(&mut self) {
-        if self.awaits_dials() {
-            self.veto = Some(Veto::Delay(dial_wait_pauses(false)));
-        }
+    pub(crate) fn configure(&mut self, options: BootstrapOptions, is_loopback: bool) {
+        let may_exist = !options.takes_free_port && options.new_cluster.is_none();
+        let delay = may_exist.then(|| Veto::Delay(dial_wait_pauses(is_loopback)));
+        self.veto = if options.join { Some(Veto::Join) } else { delay };
+        self.options = options;
     }
 
     /// Returns whether the wait for a dial from an existing cluster still lasts.
@@ -79,7 +86,9 @@ impl Discovery {
         // A node that was given its cluster's id, as the node of `kv_etcd` is, has already looked
         // for an existing cluster. The sender must then belong to an unrelated cluster, one of
         // whose members used to have this address.
-        let Some(cluster) = hello.cluster.filter(|_| self.cluster.is_none()) else { return false };
+        let Some(cluster) = hello.cluster.filter(|_| self.options.new_cluster.is_none()) else {
+            return false;
+        };
         // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
         // the nodes must then be able to bootstrap again.
         if hello.last_index == LogIndex::ZERO {
@@ -131,7 +140,7 @@ impl Discovery {
         }
         let members = self.decision(view, book).ok()?;
         self.has_bootstrapped = true;
-        let cluster = self.cluster.unwrap_or_else(|| ClusterId(random.random()));
+        let cluster = self.options.new_cluster.unwrap_or_else(|| ClusterId(random.random()));
         let version = common_cluster_version(view, book);
         let voters =
             members.into_iter().map(|member| first_record(view, book, member, version)).collect();

@@ -12,4 +12,5 @@ pub(super) use self::decision::{Veto, WaitReason};
 pub use self::dial_wait::dial_wait;
 #[cfg(test)]
 pub(super) use self::dial_wait::dial_wait_pauses;
+pub use self::discovery::BootstrapOptions;
 pub(super) use self::discovery::Discovery;

@@ -33,7 +33,7 @@ impl Peers {
         if hello.member() == self.view.local_member() {
             return self.on_hello_from_self(now, connection, slot, &hello);
         }
-        if self.stays_alone {
+        if self.discovery.options.takes_free_port {
             let message = format!(
                 "node {} takes a free port at each start, so it can have no other members: restart \
                  it with a fixed address",

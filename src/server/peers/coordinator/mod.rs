@@ -10,7 +10,7 @@ mod hellos;
 use std::collections::BTreeSet;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{ClusterId, LogIndex, NodeId};
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::hello::{DialNumber, PeerHello, RejectReason};
@@ -22,7 +22,7 @@ use rand::{RngExt, SeedableRng};
 
 pub use self::guests::Guest;
 use crate::server::peers::addresses::{AddressBook, Dialler, PeerEntry, ProbeResult};
-use crate::server::peers::bootstrap::{Discovery, Veto, WaitReason};
+use crate::server::peers::bootstrap::{BootstrapOptions, Discovery, Veto, WaitReason};
 use crate::server::peers::claims::Claim;
 use crate::server::peers::effect::Effect;
 use crate::server::peers::identity::{
@@ -71,8 +71,6 @@ pub struct Peers {
     has_history_split: bool,
     /// What the latest rejection has said about this node, and until when that counts.
     hearsay: Option<(Instant, Option<State>)>,
-    /// See [`Peers::stay_alone`].
-    stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
     discovery: Discovery,
     /// The verified connections, and the link to each member.
@@ -102,7 +100,6 @@ impl Peers {
             view: ClusterView::new(identity, membership, high_water_mark),
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::Clear,
-            stays_alone: false,
             rivals: RivalClusters::default(),
             witnesses: Witnesses::default(),
             program_resolves_rollbacks: false,
@@ -429,37 +426,17 @@ impl Peers {
 
 // Bootstrap and joining.
 impl Peers {
-    /// Rejects all other nodes, because this node's port changes at each start. It then has no
-    /// reason to wait for a dial from an existing cluster before it bootstraps.
-    pub fn stay_alone(&mut self) {
-        self.stays_alone = true;
-        while self.discovery.advance_delay() {}
-    }
-
-    /// Makes this node wait longer for a dial from an existing cluster, because other machines can
-    /// reach it.
-    pub fn expect_remote_dials(&mut self) {
-        self.discovery.expect_remote_dials();
-    }
-
-    /// Forbids this node to bootstrap, alone or with others (`--join`).
-    pub fn forbid_bootstrap(&mut self) {
-        if !self.is_member() {
-            self.discovery.forbid_bootstrap();
-        }
+    /// Sets when this node may bootstrap. Unless it `is_loopback`, other machines can reach it, so it
+    /// waits longer for a dial from an existing cluster.
+    pub fn configure_bootstrap(&mut self, mut options: BootstrapOptions, is_loopback: bool) {
+        // A member never bootstraps, but an only voter still needs the wait for a dial.
+        options.join &= !self.is_member();
+        self.discovery.configure(options, is_loopback);
     }
 
     /// Makes each message that advises replacing a member end with the commands from `advice`.
     pub fn set_replacement_advice(&mut self, advice: ReplacementAdvice) {
         self.view.replacement_advice = Some(advice);
-    }
-
-    /// Sets the id of the cluster that this node may bootstrap. The caller must have ruled out that
-    /// the cluster exists already. The node then neither waits for a dial from an existing cluster,
-    /// nor lets such a dial prevent the bootstrap.
-    pub fn plan_bootstrap(&mut self, cluster: ClusterId) {
-        self.discovery.cluster = Some(cluster);
-        while self.discovery.advance_delay() {}
     }
 
     /// Advances the countdown of the wait for a dial, and bootstraps if this node is then ready.

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use super::*;
-use crate::server::peers::bootstrap::Veto;
+use crate::server::peers::bootstrap::{BootstrapOptions, Veto};
 
 fn bootstraps(peers: &mut Peers) -> bool {
     peers.end_turn().iter().any(|effect| matches!(effect, Effect::Bootstrap(_)))
@@ -58,7 +58,8 @@ fn dialled_node_without_peers_says_that_it_must_list_a_member() {
 #[test]
 fn dial_of_another_cluster_does_not_prevent_a_planned_bootstrap() {
     let mut peers = second_of_two();
-    peers.plan_bootstrap(ClusterId(5));
+    let options = BootstrapOptions { new_cluster: Some(ClusterId(5)), ..Default::default() };
+    peers.configure_bootstrap(options, true);
     dial_with(&mut peers, hello(7, 1));
     assert!(agrees_to_bootstrap(&peers));
 }
@@ -90,7 +91,7 @@ fn node_agrees_to_a_bootstrap_after_its_delay_and_withdraws_when_a_cluster_dials
 #[test]
 fn node_with_join_neither_bootstraps_nor_agrees_to_a_bootstrap() {
     for mut peers in [just_started(2, Vec::new(), None), second_of_two()] {
-        peers.forbid_bootstrap();
+        peers.configure_bootstrap(BootstrapOptions { join: true, ..Default::default() }, true);
         pass_bootstrap_delay(&mut peers);
         assert!(!bootstraps(&mut peers) && !agrees_to_bootstrap(&peers));
         assert_eq!(peers.waiting(), Some(WaitReason::Veto(Veto::Join)));
