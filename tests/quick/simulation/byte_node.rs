@@ -14,14 +14,16 @@ use kvstore::unstable::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers}
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{ConnectionId, Readiness};
 use kvstore_protocol::client::Response;
+use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Recovered, WriteError};
 use kvstore_testkit::sim_disk::SimDisk;
+use kvstore_wire::Reader;
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::frame::FrameKind;
 
 use super::checker::violated;
-use super::node::{Sent, TurnEffects};
+use super::node::{Accusation, Sent, TurnEffects};
 use super::open_tls;
 use super::pipes::{Pipes, SentFrame};
 use super::rng::Rng;
@@ -183,8 +185,9 @@ impl ByteNode {
     /// Records a sent frame in `effects` for the checkers. A frame that waited for a full socket is
     /// marked as late, because the state of the disk when it was created is no longer known.
     fn note(&self, left: SentFrame, effects: &mut TurnEffects) {
-        let SentFrame { pipe, to, frame, syncs, is_late, is_outlived } = left;
-        let to = || to.expect("a peer sends its hello before it receives messages");
+        let SentFrame { pipe, to: process, is_link, frame, syncs, is_late, is_outlived } = left;
+        let process = || process.expect("a peer sends its hello before it is answered");
+        let to = || process().0;
         let bytes: Bytes = frame.payload;
         match frame.kind {
             FrameKind::Message if is_late => {
@@ -207,6 +210,13 @@ impl ByteNode {
             FrameKind::Response => {
                 let response = Response::decode(bytes.clone()).expect("a node's response decodes");
                 effects.replies.push(Sent { what: (pipe, response), syncs, bytes });
+            }
+            FrameKind::Reject => {
+                let rejection = Reject::decode(&mut Reader::new(bytes));
+                let reason = rejection.expect("a node's rejection decodes").reason;
+                if matches!(reason, RejectReason::OldBoot | RejectReason::StaleDirectory) {
+                    effects.accusations.push(Accusation { process: process(), is_link });
+                }
             }
             _ => {}
         }

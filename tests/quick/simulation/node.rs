@@ -126,7 +126,17 @@ pub(crate) struct TurnEffects {
     pub(crate) is_joined: bool,
     /// Peers that were refused a link.
     pub(crate) rejected: Vec<LinkRejection>,
+    /// Byte mode: the peers that were rejected as old copies.
+    pub(crate) accusations: Vec<Accusation>,
     pub(crate) failed: Option<WriteError>,
+}
+
+/// A rejection that calls a peer's data directory an old copy, and so advises its replacement.
+pub(crate) struct Accusation {
+    /// The process whose hello was rejected.
+    pub(crate) process: (Member, BootNumber),
+    /// Whether the rejection has ended a link, and not a handshake.
+    pub(crate) is_link: bool,
 }
 
 /// A message or response sent in a turn, with the number of syncs that preceded it in that turn.

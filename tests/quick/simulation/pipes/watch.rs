@@ -38,8 +38,10 @@ pub(super) struct FrameTap {
 /// A frame that a node wrote to a socket.
 pub(crate) struct SentFrame {
     pub(crate) pipe: Connection,
-    /// The receiving node, if it has sent its hello.
-    pub(crate) to: Option<Member>,
+    /// The receiving node and its boot number, if it has sent its hello.
+    pub(crate) to: Option<(Member, BootNumber)>,
+    /// Whether the sender has used the connection as a link.
+    pub(crate) is_link: bool,
     pub(crate) frame: Frame,
     /// The number of syncs in the turn before the frame was written.
     pub(crate) syncs: u64,
@@ -100,12 +102,12 @@ impl State {
             }
             frames.push(frame);
         }
-        let is_late = watch.late_in == number;
+        let (is_late, is_link) = (watch.late_in == number, watch.is_link);
         let is_outlived = frames.iter().any(|frame| frame.kind == FrameKind::Message)
             && self.is_outlived(site, to, name, side);
-        let to = self.pipes[&name].ends[1 - side].watch.hello.map(|(_, (member, _))| member);
+        let to = self.pipes[&name].ends[1 - side].watch.hello.map(|(_, process)| process);
         for frame in frames {
-            let left = SentFrame { pipe: name, to, frame, syncs, is_late, is_outlived };
+            let left = SentFrame { pipe: name, to, is_link, frame, syncs, is_late, is_outlived };
             self.sites[site].left.push(left);
         }
     }

@@ -12,7 +12,8 @@ use crate::checker::violated;
 use crate::clock::LocalClock;
 use crate::message_node::Input;
 use crate::node::{
-    Connection, Engine, LOG_WAIT, Purpose, Sent, Start, TurnEffects, address, id_of, index_of,
+    Accusation, Connection, Engine, LOG_WAIT, Purpose, Sent, Start, TurnEffects, address, id_of,
+    index_of,
 };
 use crate::pipe_plan::SocketFault;
 use crate::plan::Fault;
@@ -186,6 +187,7 @@ impl World {
         if self.checker.on_turn(member, replica, &effects) && effects.failed.is_none() {
             self.on_snapshot(node);
         }
+        self.check_accusations(node, &effects);
         self.check_cluster_version(node);
         self.check_leader_of(node, &before, &effects);
         let departures = self.departures(&effects, sync_time);
@@ -221,6 +223,28 @@ impl World {
             }
             self.begin_jobs(node, sync_time);
             self.bootstrap_if_all_met();
+        }
+    }
+
+    /// Checks that `node` has called no peer an old copy, in a run that has none.
+    ///
+    /// The exception is the handshake of a process that has exited. If its hello arrives after that
+    /// of the next boot, the receiver cannot tell it from that of a copy.
+    fn check_accusations(&self, node: usize, effects: &TurnEffects) {
+        if self.plan.has(Fault::Clone) || self.plan.has(Fault::Rollback) {
+            return;
+        }
+        for &Accusation { process: (member, boot), is_link } in &effects.accusations {
+            let machine = &self.nodes[index_of(member.id)];
+            let is_running = machine.member() == member
+                && machine.process.as_ref().is_some_and(|process| process.boot == boot);
+            if is_link || is_running {
+                violated!(
+                    "no healthy node is called an old copy",
+                    "node {} rejects boot {boot} of node {member}",
+                    node + 1
+                );
+            }
         }
     }
 
