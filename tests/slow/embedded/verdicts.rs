@@ -1,20 +1,22 @@
 //! Brings embedded nodes into each [`Condition`] that needs an operator, and follows its advice.
 
 use std::path::Path;
-use std::time::Duration;
-use std::{fs, process};
+use std::time::{Duration, Instant};
+use std::{env, fs, mem, process, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Consistency, MemberChange, NodeId};
 use kvstore::{Condition, EmbeddedNode, NodeErrorKind, NodeOptions, NodeState, Restore};
 use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
 use kvstore_testkit::bit_flips::flip_in_process;
-use kvstore_testkit::setup::{bootstrapped, client_of, eventually, prepared, program, running};
+use kvstore_testkit::setup::{
+    PATIENT, bootstrapped, client_of, eventually, prepared, prepared_with, program, running, stop,
+};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::cluster::options;
-use crate::host::in_child;
+use crate::host::{in_child, on_next_log_of};
 use crate::kv;
 
 const VALUE: &str = "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
@@ -130,6 +132,36 @@ fn nodes_of_two_histories_report_a_conflict_and_the_lost_write_can_be_restored()
     check_serves(&EmbeddedNode::start(options(&separate, 0, 1))?, "lost")?;
     check_serves(&replace(&cluster, 0, 1)?, "new")?;
     check_serves(&second, "new")
+}
+
+#[test]
+fn nodes_of_two_clusters_report_a_conflict_and_the_writes_of_both_survive() -> Result<()> {
+    let (mut cluster, _) = running(3)?;
+    cluster.client()?.put("key", "first")?;
+    wait_until_durable(&cluster)?;
+    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    // Node 1 lists only itself, and no member dials it, so it forms a second cluster.
+    fs::remove_dir_all(cluster.data(0))?;
+    let alone = EmbeddedNode::start(options(&cluster, 0, 1))?;
+    alone.client()?.with_timeout(TIMEOUT).put("key", "second")?;
+    let member = EmbeddedNode::start(options(&cluster, 1, 3))?;
+    cluster.start(2)?;
+    for (node, value) in [(&alone, "second"), (&member, "first")] {
+        let state = wait_for_state(node, true, "are in different clusters", "cluster_conflict")?;
+        assert_eq!(state.condition, Condition::Conflict(state.to_string()));
+        assert!(state.to_string().contains("See \"Conflicts\""), "{state}");
+        let client = node.client()?.with_timeout(TIMEOUT);
+        assert_eq!(client.get_text("key")?.value.as_deref(), Some(value));
+    }
+
+    // These are the steps of "Conflicts" that keep the first cluster.
+    alone.shutdown()?;
+    let separate = prepared(1)?;
+    Restore::new(cluster.data(0)).run(&options(&separate, 0, 1))?;
+    check_serves(&EmbeddedNode::start(options(&separate, 0, 1))?, "second")?;
+    let replacement = replace(&cluster, 0, 1)?;
+    check_serves(&replacement, "first")?;
+    check_serves(&member, "first")
 }
 
 /// Returns a cluster whose node 3 is down, and has an old copy of its directory. The latest one is
@@ -278,6 +310,97 @@ fn quarantined_node_is_repaired_once_a_majority_is_intact() -> Result<()> {
         check_serves(&node, VALUE)
     };
     in_child(&[], body).map(drop)
+}
+
+/// Returns a cluster of four voters and its embedded leader, node 1. Node 4 is down, and the others
+/// have agreed on their data. Only such nodes dispute each other's data.
+fn agreed_without_fourth_node() -> Result<(Cluster, EmbeddedNode)> {
+    // If node 1 were the smallest, it would log a lower limit at some time after node 4 has gone.
+    let small = ["--max-memory-bytes", "268435456"];
+    let mut cluster = prepared_with(4, &[&PATIENT[..], &small[..]].concat())?;
+    let seconds = Duration::from_secs;
+    let patient = options(&cluster, 0, 4).with_timing(seconds(1), seconds(30)..seconds(60));
+    let node = EmbeddedNode::start(patient.with_memory_budget(1 << 30))?;
+    (1..4).try_for_each(|other| cluster.start(other))?;
+    node.wait_until_serving(TIMEOUT)?;
+    eventually("a quota", || (node.state().quota_bytes < u64::MAX).then_some(()))?;
+    node.client()?.with_timeout(TIMEOUT).put("key", "old")?;
+    let commit = cluster.status(0)?.commit;
+    for other in 1..4 {
+        eventually("the applied write", || {
+            cluster.status(other).ok().filter(|status| status.applied >= commit)
+        })?;
+    }
+    kill(&mut cluster, 3)?;
+    // A snapshot waits until the three nodes have agreed.
+    for node in 0..3 {
+        let ended = kvstore_testkit::setup::kv(&cluster, node, "snapshot")?;
+        ensure!(ended.status == 0, "{ended:?}");
+    }
+    Ok((cluster, node))
+}
+
+/// A bit flips in an entry that node 2 has stored but not applied, so its wrong data matches its
+/// digest. The cluster needs four voters: with three, storing the entry on node 2 would commit it.
+#[test]
+fn dispute_is_decided_once_the_voter_that_was_down_is_started() -> Result<()> {
+    let (mut cluster, node) = agreed_without_fourth_node()?;
+    // `flip_in_process` misses a copy that crosses a page boundary.
+    let value = VALUE.repeat(2);
+    let client = client_of(&cluster, &[0], TIMEOUT)?;
+    let (since, last_index) = (Instant::now(), cluster.status(0)?.last_index);
+    stop(&cluster, 2)?;
+    thread::scope(|scope| -> Result<()> {
+        let put = scope.spawn(|| client.put("key", value.clone()).map(drop));
+        eventually("the entry on node 2", || {
+            (cluster.status(1).ok()?.last_index > last_index).then_some(())
+        })?;
+        stop(&cluster, 1)?;
+        let pid = cluster.pid(1)?.as_raw_nonzero().get().cast_unsigned();
+        ensure!(
+            flip_in_process(pid, &VALUE.as_bytes()[..16], 1)? > 0,
+            "the value is not in memory"
+        );
+        (1..3).try_for_each(|other| cluster.signal(other, Signal::CONT))?;
+        Ok(put.join().expect("the put does not panic")?)
+    })?;
+    let advice = "start the members that are down";
+    let state = wait_for_state(&node, false, advice, "corruption_alarm")?;
+    assert_eq!(state.condition, Condition::Quarantined);
+
+    cluster.start(3)?;
+    cluster.wait_for_line(1, since, |line| line.contains("this node is repaired"))?;
+    check_serves(&node, &value)
+}
+
+#[test]
+fn node_whose_event_loop_hangs_is_stuck_until_its_process_is_restarted() -> Result<()> {
+    const DIRECTORY: &str = "EMBEDDED_TEST_DIRECTORY";
+    let hang = || {
+        let node = EmbeddedNode::start(NodeOptions::new(env::var(DIRECTORY)?))?;
+        node.client()?.put("key", "value")?;
+        on_next_log_of("kv1-loop", || {
+            loop {
+                thread::park();
+            }
+        });
+        let state = eventually("a stuck node", || {
+            Some(node.state()).filter(|it| it.condition == Condition::Stuck)
+        })?;
+        assert!(!state.is_serving && state.to_string().contains("restart its process"), "{state}");
+        assert!(node.wait_until_serving(Duration::ZERO).is_err());
+        assert_eq!(node.metrics(), "", "the last metrics would say that the node is healthy");
+        // The process ends without a shutdown, as it does when a supervisor kills it.
+        mem::forget(node);
+        Ok(())
+    };
+    // The child hangs, and this process takes its place on the same directory.
+    if env::var_os(DIRECTORY).is_some() {
+        return hang();
+    }
+    let directory = TempDir::new()?;
+    in_child(&["env", &format!("{DIRECTORY}={}", directory.path().display())], hang)?;
+    check_serves(&EmbeddedNode::start(NodeOptions::new(directory.path()))?, "value")
 }
 
 #[test]
