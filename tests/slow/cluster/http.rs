@@ -17,6 +17,8 @@ use kvstore_testkit::slow_disks::SlowDisks;
 use kvstore_testkit::{require_program, skip};
 use rustix::process::Signal;
 
+use crate::verdicts::{check_serves, check_without_cluster};
+
 /// Sends `request`, and returns everything that the node sends until it closes the connection.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -64,14 +66,15 @@ fn wait_for(cluster: &Cluster, node: usize, path: &str, expected: (u16, &str)) -
 #[test]
 fn node_is_ready_while_it_has_a_leader_and_alive_all_the_time() -> Result<()> {
     let mut cluster = prepared(3)?;
+    let since = Instant::now();
     cluster.start(0)?;
-    wait_for(&cluster, 0, "/readyz", (503, "not bootstrapped"))?;
+    let advice = check_without_cluster(&mut cluster, 0, since, "start the missing nodes")?;
+    ensure!((1..3).all(|node| advice.contains(&cluster.endpoint(node))), "{advice}");
     wait_for(&cluster, 0, "/readyz?leader", (503, "not leader"))?;
     cluster.start(1)?;
     cluster.start(2)?;
-    for node in 0..3 {
-        wait_for(&cluster, node, "/readyz", (200, "ok"))?;
-    }
+    cluster.client()?.put("key", "value")?;
+    check_serves(&cluster, "value")?;
     eventually("one node says that it leads", || {
         let leads = (0..3).map(|node| page(cluster.port(node), "/readyz?leader").ok());
         let leads: Vec<u16> =

@@ -19,6 +19,7 @@ use crate::full_disk::SmallDisk;
 use crate::http::page;
 use crate::inspect::inspect;
 use crate::second_cluster::restart_with_join;
+use crate::verdicts::{check_without_cluster, wait_for_reports};
 
 /// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other
 /// nodes list only node 1 as a peer.
@@ -85,9 +86,8 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
     load.wait_for(50)?;
     let since = Instant::now();
     cluster.start(3)?;
-    let reported =
-        cluster.wait_for_line(3, since, |line| line.contains("node 4 is not invited"))?;
-    ensure!(reported.text.contains("add it as a member"), "{}", reported.text);
+    let advice = "node 4 is not invited into this cluster; add it as a member";
+    check_without_cluster(&mut cluster, 3, since, advice)?;
     change(&cluster, 1, "add 4 --wait")?;
     ensure!(voters(&cluster, 2)? == [1, 2, 3, 4]);
     let written = load.stop();
@@ -95,6 +95,7 @@ fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() ->
         cluster.wait_until_whole()? == 0 && cluster.status(3)?.term.0 == 1,
         "leadership has moved"
     );
+    wait_for_reports(&cluster, 3, "ok", None)?;
     check_nothing_is_lost(&cluster, 3, &written)?;
     let again = change(&cluster, 0, "add 4")?;
     ensure!(again.text().contains("nothing to change"), "{again:?}");

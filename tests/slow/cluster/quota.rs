@@ -11,10 +11,12 @@ use std::{env, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
 use kvstore_local_cluster::Cluster;
-use kvstore_protocol::client::NodeStatus;
+use kvstore_protocol::client::{NodeStatus, WarningKind};
 use kvstore_testkit::cgroup::Cgroup;
 use kvstore_testkit::footprint::Footprint;
 use kvstore_testkit::setup::{CALM, client_of, eventually, kv, kv_client, prepared_with};
+
+use crate::verdicts::wait_for_reports;
 
 const DEFAULT_MEMORY_MIB: u64 = 160;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,6 +108,9 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     })?;
     cluster.wait_for_line(0, since, |line| line.contains("the data has reached the quota"))?;
     ensure!(kv(cluster, 0, "status")?.text().contains("WARNING: the data has reached the quota"));
+    let advice =
+        wait_for_reports(cluster, 0, "ok", Some((WarningKind::Full, "reached the quota")))?;
+    ensure!(advice.contains("delete keys"), "{advice}");
     let rejected = client.put("key", vec![1; LARGE_BYTES * 3 / 2]);
     ensure!(matches!(rejected, Err(ref error) if error.is_definite()), "{rejected:?}");
 
@@ -114,7 +119,8 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     ensure!(deleted.status == 0, "{deleted:?}");
     client.put("key", vec![1; LARGE_BYTES])?;
     cluster.wait_for_line(0, since, |line| line.contains("the data is below the quota again"))?;
-    cluster.wait_until_whole().map(drop)
+    cluster.wait_until_whole()?;
+    (0..3).try_for_each(|node| wait_for_reports(cluster, node, "ok", None).map(drop))
 }
 
 /// Promise: The quota.

@@ -9,10 +9,11 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Revision;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::WarningKind::{self, Conflict, Corrupt, LostDirectory};
+use kvstore_protocol::client::WarningKind::{self, Conflict, Corrupt, Full, LostDirectory};
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
 use kvstore_testkit::setup::{
     CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared, program,
-    run, running, stop,
+    run, running, stop, with_options,
 };
 use rustix::process::Signal;
 
@@ -24,9 +25,10 @@ use crate::second_cluster::start_with_join;
 use crate::stale_directories::{copy, exchange, grown_with_old_first_node, kill, put_back};
 
 /// The kinds of warnings that the states have, each with the metric that its alert reads.
-const GAUGES: [(WarningKind, &str); 3] = [
+const GAUGES: [(WarningKind, &str); 4] = [
     (Conflict, "kvstore_cluster_conflict"),
     (Corrupt, "kvstore_corruption_alarm"),
+    (Full, "kvstore_quota_alarm"),
     (LostDirectory, "kvstore_data_directory_lost"),
 ];
 
@@ -46,7 +48,7 @@ fn compare_reports(
         ensure!(seen == body && (code == 200) == (body == "ok"), "{path} is {code} {seen}");
     }
     let (_, metrics) = page(cluster.port(node), "/metrics")?;
-    let warnings = cluster.status(node)?.warnings;
+    let warnings = kvstore_cli::warnings::of(&cluster.status(node)?);
     for (kind, gauge) in GAUGES {
         let is_expected = warning.is_some_and(|(expected, _)| expected == kind);
         let line = format!("\n{gauge} {}\n", u8::from(is_expected));
@@ -62,7 +64,7 @@ fn compare_reports(
 }
 
 /// Repeats [`compare_reports`] until it succeeds.
-fn wait_for_reports(
+pub(crate) fn wait_for_reports(
     cluster: &Cluster,
     node: usize,
     readyz: &str,
@@ -88,6 +90,25 @@ fn check_state(
     let text = wait_for_reports(cluster, node, readyz, Some(warning))?;
     cluster.wait_for_line(node, since, |line| line.contains(&text))?;
     Ok(text)
+}
+
+/// Waits until all reports of `node` show that it has no cluster, and its status and its log after
+/// `since` give a reason that contains `text`. Returns that reason.
+pub(crate) fn check_without_cluster(
+    cluster: &mut Cluster,
+    node: usize,
+    since: Instant,
+    text: &str,
+) -> Result<String> {
+    cluster.wait_for_line(node, since, |line| line.contains(text))?;
+    wait_for_reports(cluster, node, "not bootstrapped", None)?;
+    ensure!(page(cluster.port(node), "/metrics")?.1.contains("\nkvstore_has_leader 0\n"));
+    eventually(&format!("{text:?} in the status of node {}", node + 1), || {
+        let reason = cluster.status(node).ok()?.cluster.err()?;
+        let printed = kv(cluster, node, "status").ok()?;
+        (reason.contains(text) && printed.status == 1 && printed.stderr.contains(&reason))
+            .then_some(reason)
+    })
 }
 
 /// Checks that all three nodes are healthy, have `value` under `key`, and accept a write.
@@ -330,6 +351,57 @@ fn old_copy_reports_itself_and_is_replaced_by_its_advice() -> Result<()> {
     }
     replace_as_advised(&mut cluster, &advice)?;
     check_serves(&cluster, "new")
+}
+
+#[test]
+fn node_that_restarts_behind_a_dead_link_is_not_called_an_old_copy() -> Result<()> {
+    let mesh = Mesh::new(3)?;
+    let mut cluster =
+        Cluster::new(program(), 3, |node, _| with_options(mesh.options(node), &CALM))?;
+    mesh.connect(|node| cluster.endpoint(node))?;
+    let began = Instant::now();
+    // Only the debug log shows when node 2 compares the boot numbers.
+    let mut verbose = cluster.command(1);
+    verbose.env("RUST_LOG", "debug");
+    cluster.start(0)?;
+    cluster.start_as(1, verbose)?;
+    cluster.start(2)?;
+    let is_linked = |line: &str| line.contains("established a link to node 3");
+    cluster.wait_for_line(1, began, is_linked)?;
+    cluster.client()?.put("key", "value")?;
+    wait_until_durable(&cluster)?;
+
+    // The cut also holds back the end of the connection, so node 2 still has its link to the old
+    // process when node 1 reports the new boot number.
+    let set_link = |conditions: LinkConditions| {
+        mesh.set(1, 2, conditions);
+        mesh.set(2, 1, conditions);
+    };
+    set_link(LinkConditions::cut());
+    kill(&mut cluster, 2)?;
+    cluster.start(2)?;
+    cluster.wait_for_line(1, began, |line| line.contains("node 3 reports boot"))?;
+    let healed = Instant::now();
+    set_link(LinkConditions::default());
+    cluster.wait_for_line(1, healed, is_linked)?;
+    check_serves(&cluster, "value")?;
+    let accusations = cluster.lines_since(began, |line| line.contains("is an old copy"));
+    ensure!(accusations.is_empty(), "{accusations:?}");
+    Ok(())
+}
+
+#[test]
+fn emptied_node_reports_itself_and_is_replaced_by_its_advice() -> Result<()> {
+    let mut cluster = bootstrapped(3)?;
+    cluster.client()?.put("key", "value")?;
+    kill(&mut cluster, 2)?;
+    fs::remove_dir_all(cluster.data(2))?;
+    let since = Instant::now();
+    cluster.start(2)?;
+    let advice =
+        check_without_cluster(&mut cluster, 2, since, "id 3 belongs to another data directory")?;
+    replace_as_advised(&mut cluster, &advice)?;
+    check_serves(&cluster, "value")
 }
 
 #[test]
