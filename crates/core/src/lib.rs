@@ -11,6 +11,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod queue;
+pub mod recent_max;
 pub mod time;
 pub mod types;
 pub mod worker;

@@ -3,6 +3,7 @@
 use kvstore_core::time::Duration;
 use kvstore_wire::MAX_APPEND_BYTES;
 use kvstore_wire::entry::Member;
+use kvstore_wire::raft::DEFAULT_ELECTION_TIMEOUTS;
 
 /// The Raft settings of one node. Timeouts and limits may differ between nodes, because safety does
 /// not depend on them.
@@ -21,6 +22,9 @@ pub struct Config {
     /// Whether a node that was the leader before it restarted shortens its first election timeout
     /// once it has links to all members. A cluster that restarts as a whole then serves sooner.
     pub resumes_leadership: bool,
+    /// Whether a follower probes a quiet leader while a caller waits, and gives up on it before the
+    /// election timeout if it does not respond.
+    pub detects_on_demand: bool,
     /// The maximum total size, in bytes, of the entries in one AppendEntries. A larger entry is
     /// sent by itself.
     pub max_append_bytes: usize,
@@ -44,12 +48,14 @@ impl Config {
     /// Returns settings for a local network: heartbeats every 30 ms, and an election timeout of 150
     /// to 250 ms.
     pub fn new(member: Member, seed: u64) -> Self {
+        let [election_min, election_max] = DEFAULT_ELECTION_TIMEOUTS;
         Self {
             member,
             heartbeat: Duration::from_millis(30),
-            election_min: Duration::from_millis(150),
-            election_max: Duration::from_millis(250),
+            election_min,
+            election_max,
             resumes_leadership: false,
+            detects_on_demand: false,
             max_append_bytes: MAX_APPEND_BYTES,
             window_messages: 64,
             window_bytes: 8 << 20,

@@ -12,6 +12,7 @@ use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::SplitVoteDelays;
 use super::snapshots::SnapshotInput;
+use super::suspicion::Suspicion;
 use super::timeouts::{RETRANSMISSION_TIME, Timeouts};
 use kvstore_core::time::{Duration, Instant, nanos};
 use kvstore_core::types::{LogIndex, Term};
@@ -48,6 +49,7 @@ pub(super) struct Core {
     pub(super) snapshot_inputs: Vec<SnapshotInput>,
     pub(super) numbers: UniqueCounter,
     pub(super) timeouts: Timeouts,
+    pub(super) suspicion: Suspicion,
     pub(super) rivals: SplitVoteDelays,
     /// The speed of this node's disk.
     pub(super) latency: WriteLatency,
@@ -145,6 +147,7 @@ impl Core {
             snapshot_inputs: Vec::new(),
             numbers,
             timeouts: Timeouts::default(),
+            suspicion: Suspicion::default(),
             rivals: SplitVoteDelays::default(),
             latency: WriteLatency::default(),
         }

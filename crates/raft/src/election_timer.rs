@@ -212,14 +212,20 @@ impl ElectionTimer {
         }
     }
 
-    /// Schedules a pre-vote without waiting for the election timeout, because `leader` has died.
-    /// Each surviving voter waits a different time, to avoid a split vote.
-    pub(super) fn on_leader_dead(&mut self, core: &Core, now: Instant, leader: Member) {
+    /// Schedules a pre-vote without waiting for the election timeout, because `leader` seems to
+    /// have died. Each surviving voter waits a different time, to avoid a split vote.
+    pub(super) fn on_leader_dead(
+        &mut self,
+        core: &Core,
+        now: Instant,
+        leader: Member,
+        cause: Cause,
+    ) {
         let rank = core.rank_without(leader);
         let turn = |rank| now + core.config.stagger() * rank;
         self.bring_forward(turn(rank));
         self.earlier_turn = rank.checked_sub(1).map(turn);
-        self.cause = Cause::LostConnection;
+        self.cause = cause;
     }
 
     /// Handles this node's rejection of the candidate `from` for its outdated log, after the leader

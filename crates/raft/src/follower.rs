@@ -28,10 +28,9 @@ pub(super) struct Follower {
     leader: Option<Member>,
     pub(super) timer: ElectionTimer,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
-    /// to the leader and has no evidence yet that the leader is dead.
+    /// to the leader or probing it, and has no evidence yet that the leader is dead.
     undecided_until: Option<Instant>,
-    /// Pre-vote requests whose responses are delayed until the attempt to reconnect to the leader
-    /// has a result.
+    /// Pre-vote requests whose responses are delayed until `undecided_until`.
     held: Vec<(Member, PreVote)>,
     /// The last pre-vote that this node rejected because it still trusted its leader, and when.
     rejected: Option<(Member, PreVote, Instant)>,
@@ -77,8 +76,8 @@ impl Follower {
         self.leader.is_some() && self.timer.has_recent_contact(now, core)
     }
 
-    /// Returns whether responses to pre-votes should be delayed: the connection to the leader is
-    /// down, and an attempt to reconnect will soon have a result.
+    /// Returns whether responses to pre-votes should be delayed: an attempt to reconnect to the
+    /// leader, or a probe, will soon have a result.
     pub(super) fn is_undecided(&self) -> bool {
         self.undecided_until.is_some()
     }
@@ -99,7 +98,22 @@ impl Follower {
         let retry = self.reads.asked_at().map_or(Instant::MAX, |asked| asked + core.read_retry());
         let waits = core.may_campaign() || self.leader.is_some();
         let election = if waits { self.timer.expires_at(core, self.leader) } else { Instant::MAX };
-        election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
+        let silence = self.leader.map_or(Instant::MAX, |leader| core.suspicion_ends_at(leader));
+        let undecided = self.undecided_until.unwrap_or(Instant::MAX);
+        election.min(undecided).min(retry).min(silence).min(self.probe_due_at(core))
+    }
+
+    fn probe_due_at(&self, core: &Core) -> Instant {
+        self.leader.map_or(Instant::MAX, |leader| core.probe_due_at(leader, self.reads.since()))
+    }
+
+    /// Gives up on a leader that has not responded to a [probe](super::suspicion) in time.
+    pub(super) fn check_suspicion(&mut self, core: &mut Core, now: Instant) {
+        if let Some(leader) = self.leader
+            && core.has_fallen_silent(now, leader)
+        {
+            self.presume_dead(core, now, leader, Cause::Timeout);
+        }
     }
 
     /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without
@@ -121,8 +135,8 @@ impl Follower {
         self.timer.postpone(until);
     }
 
-    /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to
-    /// reconnect to the leader is still pending and `Config::HOLD` has not elapsed.
+    /// Takes the pre-votes whose responses were delayed. Returns none while this node is still
+    /// [undecided](Self::is_undecided).
     pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {
         match self.undecided_until {
             Some(until) if now < until => Vec::new(),
@@ -137,7 +151,11 @@ impl Follower {
     /// a large entry. Without responses the leader would step down, so this sends one (with round
     /// 0) in each heartbeat interval.
     pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Member) {
-        if self.leader == Some(from) && self.timer.on_unread(core, now) {
+        if self.leader != Some(from) {
+            return;
+        }
+        core.suspicion.on_sign_of_life(now);
+        if self.timer.on_unread(core, now) {
             let response = HeartbeatResponse { term: core.term(), round: 0 };
             core.send_in_term(from, Message::HeartbeatResponse(response));
         }
@@ -149,29 +167,33 @@ impl Follower {
         }
     }
 
-    pub(super) fn on_still_leading(&mut self, from: Member) {
+    pub(super) fn on_still_leading(&mut self, core: &mut Core, now: Instant, from: Member) {
         if self.leader == Some(from) {
+            core.suspicion.on_sign_of_life(now);
             self.timer.on_still_leading();
         }
     }
 
-    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
+    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &mut Core) {
         if self.leader.is_some() {
+            core.suspicion.on_sign_of_life(now);
             self.timer.on_stalled(began, now, core);
         }
     }
 
     /// Starts delaying the responses to pre-votes if the lost link was the one to the leader.
-    pub(super) fn on_link_down(&mut self, now: Instant, peer: Member) {
+    pub(super) fn on_link_down(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader == Some(peer) {
+            core.suspicion.on_sign_of_life(now);
             self.undecided_until = Some(now + Config::HOLD);
         }
     }
 
     /// Handles a new connection to `peer`. A connection to the leader shows that the leader is
     /// alive. Without a leader, it may let this node [resume](ElectionTimer::resume) leading.
-    pub(super) fn on_link_up(&mut self, core: &Core, now: Instant, peer: Member) {
+    pub(super) fn on_link_up(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader == Some(peer) {
+            core.suspicion.on_sign_of_life(now);
             self.undecided_until = None;
             self.timer.on_leader_linked(now, &core.config);
         } else if self.leader.is_none() {
@@ -179,17 +201,20 @@ impl Follower {
         }
     }
 
-    /// Handles evidence that `peer`'s process has died. If `peer` was the leader, forgets it and
-    /// schedules an early pre-vote.
+    /// Handles evidence that `peer`'s process has died.
+    pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
+        if self.leader == Some(peer) {
+            self.presume_dead(core, now, peer, Cause::LostConnection);
+        }
+    }
+
+    /// Forgets `leader` and schedules an early pre-vote.
     ///
     /// If this node has just rejected a pre-vote because it trusted that leader, it responds to
     /// that pre-vote a second time.
-    pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
-        if self.leader != Some(peer) {
-            return;
-        }
+    fn presume_dead(&mut self, core: &mut Core, now: Instant, leader: Member, cause: Cause) {
         self.forget_leader(core);
-        self.timer.on_leader_dead(core, now, peer);
+        self.timer.on_leader_dead(core, now, leader, cause);
         // Respond again only to a pre-vote from the last heartbeat interval. An older one may be
         // from before the leader died, and show an outdated log. If its sender is still a
         // candidate, it is about to ask again.
@@ -204,7 +229,9 @@ impl Follower {
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
     /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
-        self.leader = None;
+        if let Some(leader) = self.leader.take() {
+            core.suspicion.on_leader_lost(leader);
+        }
         self.timer.forget_leader();
         self.undecided_until = None;
         self.transfer_round = None;
@@ -232,6 +259,7 @@ impl Follower {
             core.timeouts.observe(&core.config, late, began, now);
         }
         self.timer.on_leader_message(core, now);
+        core.suspicion.on_sign_of_life(now);
         self.undecided_until = None;
         true
     }
@@ -295,7 +323,13 @@ impl Follower {
 
     /// Handles a heartbeat: updates the commit index and responds without waiting for entries to be
     /// written to disk. The response therefore does not acknowledge any entries.
-    pub(super) fn on_heartbeat(&mut self, core: &mut Core, from: Member, message: Heartbeat) {
+    pub(super) fn on_heartbeat(
+        &mut self,
+        core: &mut Core,
+        now: Instant,
+        from: Member,
+        message: Heartbeat,
+    ) {
         // A correct leader never sends a commit index beyond the entries that this follower has
         // acknowledged.
         if message.commit > core.log.last_index() {
@@ -306,6 +340,9 @@ impl Follower {
         if message.round > 0 {
             let response = HeartbeatResponse { term: core.term(), round: message.round };
             core.send_in_term(from, Message::HeartbeatResponse(response));
+            if core.time_heartbeat(now) {
+                self.probe(core, now, from);
+            }
         }
     }
 
@@ -372,22 +409,53 @@ impl Follower {
         }
     }
 
-    /// Sends the leader one ReadIndex request for all waiting reads, if a request is due.
+    /// Sends the leader one ReadIndex request for all waiting reads, if a request or a
+    /// [probe](super::suspicion) is due.
     pub(super) fn send_read_index(&mut self, core: &mut Core, now: Instant) {
         let Some(leader) = self.leader else { return };
-        if self.wants_request(core, now) {
-            core.numbers.read_request += 1;
-            let request = core.numbers.read_request;
-            self.reads.on_asked(now, request);
-            core.send_in_term(leader, Message::ReadIndex(ReadIndex { term: core.term(), request }));
+        if now >= self.probe_due_at(core) {
+            // Voters give up at slightly different times. Rejections from the later ones would make
+            // the first candidate lose, so they delay their responses instead.
+            self.undecided_until = core.wait_for(leader).map(|wait| now + wait);
+            let probe = self.probe(core, now, leader);
+            if core.suspicion.begin(now) {
+                for voter in core.other_voters().into_iter().filter(|voter| *voter != leader) {
+                    core.send_in_term(voter, Message::ReadIndex(probe));
+                }
+            }
+        } else if self.wants_request(core, now) {
+            self.ask(core, now, leader);
         }
     }
 
-    /// Returns whether a ReadIndex request is due, either for new reads or as a retry.
+    /// Sends a ReadIndex request, and times its response.
+    fn probe(&mut self, core: &mut Core, now: Instant, leader: Member) -> ReadIndex {
+        let message = self.ask(core, now, leader);
+        core.suspicion.on_probe_sent(now, message.request);
+        message
+    }
+
+    fn ask(&mut self, core: &mut Core, now: Instant, leader: Member) -> ReadIndex {
+        core.numbers.read_request += 1;
+        let message = ReadIndex { term: core.term(), request: core.numbers.read_request };
+        self.reads.on_asked(now, message.request);
+        core.send_in_term(leader, Message::ReadIndex(message));
+        message
+    }
+
+    /// Returns whether a ReadIndex request is due: for new reads, as a retry or as a probe.
     pub(super) fn wants_request(&self, core: &Core, now: Instant) -> bool {
         let retry = core.read_retry();
         let is_late = self.reads.asked_at().is_some_and(|asked| now >= asked + retry);
         self.reads.wants_request(if is_late { now } else { Instant::ZERO })
+            || now >= self.probe_due_at(core)
+    }
+
+    /// Rejects a ReadIndex request. Its sender takes this node for the leader, or
+    /// [suspects](super::suspicion) the leader, which this node then probes too.
+    pub(super) fn on_read_index(&mut self, core: &mut Core, from: Member, message: ReadIndex) {
+        core.reject_read(from, message);
+        core.suspicion.on_prompted();
     }
 
     /// Handles a ReadIndex response. A rejection means that the leader has stepped down and cannot
@@ -396,6 +464,7 @@ impl Follower {
     pub(super) fn on_read_index_response(
         &mut self,
         core: &mut Core,
+        now: Instant,
         from: Member,
         message: ReadIndexResponse,
     ) {
@@ -403,6 +472,7 @@ impl Follower {
             return;
         }
         let Some(index) = message.read_index else { return self.forget_leader(core) };
+        core.time_response(now, message.request);
         // A read index is committed, and a local entry of this term is the leader's. A heartbeat
         // would report the commit only after this node has synced and acknowledged the entry.
         if core.log.term_at(index) == Some(core.term()) {

@@ -37,6 +37,7 @@
 //! |---|---|
 //! | change the members | [`Raft::change_configuration`], guided by [`Status::progress_of`] |
 //! | change the leader | [`Raft::transfer_leadership`], [`Raft::resign`] |
+//! | replace a frozen leader early | [`Raft::set_waiting`] |
 //! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
 //! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_drained`], [`Raft::on_still_leading`], [`Raft::on_stalled`] |
 //! | repair a wrong state machine | [`Raft::set_quarantined`] |
@@ -58,6 +59,7 @@
 //! | `lag.rs` | whether a follower keeps up well enough to vote |
 //! | `read_index.rs` | linearizable reads without a log entry |
 //! | `stickiness.rs` | leader stickiness and detection of a dead leader |
+//! | `suspicion.rs` | detection of a frozen leader while a caller waits |
 //! | `timeouts.rs` `latency.rs` | adaptive election timeouts; the speed of each member's log |
 //! | `rivals.rs` | avoiding split votes on slow disks |
 //! | `transfer.rs` | leadership transfer |
@@ -122,6 +124,7 @@ mod election_timer;
 mod follower;
 mod leader;
 mod stickiness;
+mod suspicion;
 
 mod lag;
 mod latency;
@@ -158,6 +161,7 @@ pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, StepDown, Ti
 pub use snapshots::{SnapshotInput, SnapshotReceiver, SnapshotTransfers};
 pub use status::Status;
 pub use stickiness::LinkEvent;
+pub use suspicion::Waiting;
 pub use timeouts::Stall;
 
 pub use kvstore_core::time::{Duration, Instant};

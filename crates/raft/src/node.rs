@@ -14,7 +14,7 @@ use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use kvstore_wire::raft::{
     AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse,
-    Message,
+    Message, ReadIndexResponse,
 };
 
 /// The largest amount by which a message's term may exceed the local term. No correct node is
@@ -127,6 +127,7 @@ impl Raft {
         if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
+        self.core.check_for_false_alarm(now, from);
         // These two cases precede the term check, because they must not raise this node's term.
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
@@ -220,6 +221,7 @@ impl Raft {
                 | Message::Heartbeat(_)
                 | Message::InstallSnapshot(_)
                 | Message::TimeoutNow(_)
+                | Message::ReadIndexResponse(ReadIndexResponse { read_index: Some(_), .. })
         );
         if is_leader_message && !self.follow(now, from) {
             self.core.violation(from, "a claim to lead a term that already has a leader");
@@ -242,13 +244,15 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => match message {
                 Message::AppendEntries(m) => follower.on_append_entries(core, from, m),
-                Message::Heartbeat(m) => follower.on_heartbeat(core, from, m),
+                Message::Heartbeat(m) => follower.on_heartbeat(core, now, from, m),
                 Message::InstallSnapshot(m) => follower.on_install_snapshot(core, from, m),
                 Message::RequestVote(m) => follower.on_request_vote(core, now, from, &m),
-                Message::ReadIndexResponse(m) => follower.on_read_index_response(core, from, m),
+                Message::ReadIndexResponse(m) => {
+                    follower.on_read_index_response(core, now, from, m)
+                }
                 Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
                 Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
-                Message::ReadIndex(m) => core.reject_read(from, m),
+                Message::ReadIndex(m) => follower.on_read_index(core, from, m),
                 Message::HeartbeatResponse(m) => core.note_late_response(now, from, m.round),
                 _ => {}
             },
@@ -299,6 +303,9 @@ impl Raft {
     /// Handles all timeouts that have expired by `now`.
     pub fn tick(&mut self, now: Instant) {
         self.core.timeouts.forget_old(now);
+        if let Role::Follower(follower) = &mut self.role {
+            follower.check_suspicion(&mut self.core, now);
+        }
         self.respond_to_held(now);
         let transition = match &mut self.role {
             Role::Follower(follower) => follower.tick(&mut self.core, now),

@@ -164,6 +164,8 @@ pub(super) struct ForwardedReads {
     before: u64,
     last_request: u64,
     asked_at: Instant,
+    /// Since when there have been batches whose request has no response.
+    since: Option<Instant>,
 }
 
 impl ForwardedReads {
@@ -196,6 +198,11 @@ impl ForwardedReads {
         (!self.batches.is_empty()).then_some(self.asked_at)
     }
 
+    /// Returns since when reads have been waiting for a response without interruption.
+    pub(super) fn since(&self) -> Option<Instant> {
+        self.since
+    }
+
     /// Records that ReadIndex request number `request` was sent for all waiting batches of reads.
     pub(super) fn on_asked(&mut self, now: Instant, request: u64) {
         assert!(request > self.last_request, "request numbers must increase");
@@ -205,6 +212,7 @@ impl ForwardedReads {
             self.batches.iter_mut().filter(|(first_request, _)| *first_request == 0)
         {
             *first_request = request;
+            self.since.get_or_insert(now);
         }
     }
 
@@ -212,12 +220,16 @@ impl ForwardedReads {
     /// `request`: those first sent in that request or an earlier one.
     pub(super) fn answered(&mut self, request: u64) -> Vec<u64> {
         let serves = |asked: u64| asked != 0 && asked <= request && request <= self.last_request;
-        self.batches.extract_if(.., |(asked, _)| serves(*asked)).map(|(_, batch)| batch).collect()
+        let served = self.batches.extract_if(.., |(asked, _)| serves(*asked));
+        let served = served.map(|(_, batch)| batch).collect();
+        self.since.take_if(|_| self.batches.is_empty());
+        served
     }
 
     /// Removes and returns all waiting batches of reads, so that they can be retried when the
     /// leader changes.
     pub(super) fn abandon(&mut self) -> Vec<u64> {
+        self.since = None;
         std::mem::take(&mut self.batches).into_iter().map(|(_, batch)| batch).collect()
     }
 }

@@ -53,7 +53,7 @@ pub struct ReadState {
 /// The reason that a node starts an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The node did not hear from a leader for an election timeout.
+    /// The node did not hear from a leader for an election timeout, or its probe got no response.
     Timeout,
     /// The connection to the leader was lost, and an attempt to reconnect proved that its process
     /// has died.

@@ -67,6 +67,7 @@ impl Raft {
             LinkEvent::Down => {
                 core.links.remove(&peer);
                 core.quarantined.remove(&peer);
+                core.suspicion.on_link_down(peer);
             }
             LinkEvent::PeerDead => {}
         }
@@ -76,7 +77,7 @@ impl Raft {
                     follower.on_link_up(core, now, peer);
                     self.respond_to_held(now);
                 }
-                LinkEvent::Down => follower.on_link_down(now, peer),
+                LinkEvent::Down => follower.on_link_down(core, now, peer),
                 LinkEvent::PeerDead => {
                     follower.on_peer_dead(core, now, peer);
                     self.respond_to_held(now);
@@ -91,8 +92,8 @@ impl Raft {
         }
     }
 
-    /// Responds to the pre-votes that this follower delayed, once its attempt to reconnect to the
-    /// leader has a result or `Config::HOLD` has elapsed.
+    /// Responds to the pre-votes that this follower delayed, once its attempt to reach the leader
+    /// has a result or has timed out.
     pub(super) fn respond_to_held(&mut self, now: Instant) {
         if let Role::Follower(follower) = &mut self.role {
             for (from, pre_vote) in follower.take_decided(now) {
@@ -127,9 +128,9 @@ impl Raft {
     /// [`Self::step`], such as the result of a relayed request. On a slow link, a heartbeat can be
     /// queued behind thousands of them, and a read can end between any two. So the bytes that
     /// follow such a message count as contact, even after [`Self::on_drained`].
-    pub fn on_still_leading(&mut self, from: Member) {
+    pub fn on_still_leading(&mut self, now: Instant, from: Member) {
         if let Role::Follower(follower) = &mut self.role {
-            follower.on_still_leading(from);
+            follower.on_still_leading(&mut self.core, now, from);
         }
     }
 
@@ -138,7 +139,7 @@ impl Raft {
     /// has sent no heartbeats to respond to, and nodes that share a host stall together.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         match &mut self.role {
-            Role::Follower(follower) => follower.on_stalled(began, now, &self.core),
+            Role::Follower(follower) => follower.on_stalled(began, now, &mut self.core),
             Role::Candidate(_) => {}
             Role::Leader(leader) => leader.on_stalled(began, now, &self.core),
         }

@@ -14,7 +14,8 @@
 //! | AppendEntries | leader | each follower | AppendEntriesResponse, after the follower's sync |
 //! | InstallSnapshot | leader | a follower that needs compacted entries | InstallSnapshotResponse |
 //! | Heartbeat | leader | each follower | HeartbeatResponse, immediately |
-//! | ReadIndex | follower | leader | ReadIndexResponse, after a heartbeat round |
+//! | ReadIndex | follower | leader | ReadIndexResponse, if necessary after a heartbeat round |
+//! | ReadIndex | a follower that suspects its leader | the other voters | ReadIndexResponse, which rejects it |
 //! | TimeoutNow | leader | one follower | its PreVote |
 
 use bytes::Bytes;
@@ -22,7 +23,12 @@ use bytes::Bytes;
 use super::MAX_SNAPSHOT_CHUNK_BYTES;
 use super::entry::{Entries, Entry, SnapshotId};
 use super::layout::{UpTo, formats, layout};
+use kvstore_core::time::Duration;
 use kvstore_core::types::{LogIndex, Term};
+
+/// The default minimum and maximum of the election timeout.
+pub const DEFAULT_ELECTION_TIMEOUTS: [Duration; 2] =
+    [Duration::from_millis(150), Duration::from_millis(250)];
 
 /// A message from one Raft node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]

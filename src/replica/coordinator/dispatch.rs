@@ -12,6 +12,7 @@ use kvstore_protocol::client::{
     ExportStep, Operation, RenewalResult, RequestBody, RequestError, RequestResult, ResponseBody,
     UnresponsiveLeader,
 };
+use kvstore_raft::Waiting;
 use kvstore_timer_wheel::TimerKey;
 
 use super::Replica;
@@ -254,6 +255,17 @@ impl Replica {
                     || self.raft.status().hears_leader(now))
         };
         unresponsive.is_none_or(is_news)
+    }
+
+    /// Returns whether this node's clients wait for its leader, which Raft then probes.
+    pub(super) fn waiting_for_leader(&self) -> Waiting {
+        match self.relay.waiting() {
+            Waiting::BehindLargeRequest => Waiting::BehindLargeRequest,
+            // A follower that is connected to its leader parks a request only if the client has
+            // already waited for that leader.
+            _ if !self.requests.parking.is_empty() => Waiting::Since(Instant::ZERO),
+            relayed => relayed,
+        }
     }
 
     /// Rejects a request that has waited too long for a usable leader.

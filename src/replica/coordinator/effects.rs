@@ -63,6 +63,7 @@ impl Replica {
         if !self.holds_reads(now) {
             self.requests.reads.request_read_index(&mut self.raft);
         }
+        self.raft.set_waiting(self.waiting_for_leader());
         self.observations.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));
         let messages = match &mut ready {

@@ -27,7 +27,7 @@ use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::types::{BootNumber, NodeId};
 use kvstore_protocol::client::{RequestError, RequestResult, Response, ResponseBody};
 use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
-use kvstore_raft::Config;
+use kvstore_raft::{Config, Waiting};
 use kvstore_wire::entry::Member;
 use outbox::Outbox;
 
@@ -35,11 +35,16 @@ use super::memory::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, at_limit};
 
+/// A request with more bytes of keys and values than this can delay a probe of the leader by
+/// milliseconds.
+const LARGE_BYTES: usize = 16 << 10;
+
 /// A request that this node has relayed.
 struct Sent {
     waiter: Waiter,
     leader: Member,
-    expires_at: Instant,
+    at: Instant,
+    is_large: bool,
     /// How many requests this one counts as towards `max_sent`.
     weight: usize,
 }
@@ -69,6 +74,8 @@ pub(super) struct Relay {
     sent: BTreeMap<u64, Sent>,
     of_clients: BTreeSet<(ClientConnection, u64)>,
     usage: Usage,
+    /// How many requests in `sent` are large.
+    large: usize,
     /// The maximum number of requests for which a follower awaits the leader's response.
     max_sent: usize,
     received: BTreeMap<u64, Received>,
@@ -96,6 +103,7 @@ impl Relay {
         request.options.unresponsive_leader = None;
         request.body.detach();
         let weight = outbox::weight(&request.body);
+        let is_large = request.body.properties().subject.payload_bytes() > LARGE_BYTES;
         let relayed = RelayRequest { boot: self.boot, account, request: Ok(request) };
         let message = PeerMessage::RelayRequest(Box::new(relayed));
         let cause = "too many requests are being relayed to the leader";
@@ -107,11 +115,18 @@ impl Relay {
         }
         self.usage.add(waiter.account, weight);
         self.of_clients.insert((waiter.client, id));
-        // Unless a message is lost, the leader responds within the time that the slowest commit can
-        // take.
-        let expires_at = now + Config::SLOWEST_COMMIT;
-        self.sent.insert(id, Sent { waiter, leader, expires_at, weight });
+        self.large += usize::from(is_large);
+        self.sent.insert(id, Sent { waiter, leader, at: now, is_large, weight });
         Ok(())
+    }
+
+    /// Returns whether relayed requests wait for the leader, and since when.
+    pub(super) fn waiting(&self) -> Waiting {
+        match self.sent.first_key_value() {
+            None => Waiting::No,
+            Some(_) if self.large > 0 => Waiting::BehindLargeRequest,
+            Some((_, oldest)) => Waiting::Since(oldest.at),
+        }
     }
 
     /// Passes the leader's response to the client, if the client still awaits it.
@@ -139,8 +154,10 @@ impl Relay {
     /// Stops awaiting the responses that are overdue, and returns their clients. This needs no
     /// timer, because the leader's heartbeats keep the event loop turning.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
-        // Requests expire in the order of their ids.
-        let expired = self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now);
+        // Unless a message is lost, the leader responds within the time that the slowest commit can
+        // take. Requests therefore expire in the order of their ids.
+        let expired =
+            self.sent.iter().take_while(|(_, sent)| sent.at + Config::SLOWEST_COMMIT <= now);
         self.abandon(expired.map(|(id, _)| *id).collect())
     }
 
@@ -160,9 +177,10 @@ impl Relay {
     }
 
     fn finish(&mut self, id: u64) -> Waiter {
-        let Sent { waiter, weight, .. } =
+        let Sent { waiter, is_large, weight, .. } =
             self.sent.remove(&id).expect("the caller found the request");
         self.usage.remove(waiter.account, weight);
+        self.large -= usize::from(is_large);
         self.of_clients.remove(&(waiter.client, id));
         waiter
     }

@@ -235,6 +235,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
             election_min: config.timing.election_min,
             election_max: config.timing.election_max,
             resumes_leadership: true,
+            detects_on_demand: config.timing.detects_on_demand(),
             ..raft::Config::new(kvstore_wire::entry::Member::default(), seed)
         },
         sessions: kvstore_store::SessionLimits::STANDARD,

@@ -198,6 +198,14 @@ impl Timing {
     /// or late heartbeat does not start an election.
     pub const HEARTBEATS_PER_ELECTION: u64 = 3;
 
+    /// Returns whether a frozen leader is replaced before the election timeout while a caller waits.
+    /// An operator who has raised a timeout wants fewer elections, so that turns it off.
+    #[must_use]
+    pub fn detects_on_demand(self) -> bool {
+        let default = Self::default();
+        self.election_min <= default.election_min && self.election_max <= default.election_max
+    }
+
     fn check(self, limit_ms: u64) -> Result<(), ConfigError> {
         let [heartbeat_ms, min_ms, max_ms] =
             [self.heartbeat, self.election_min, self.election_max].map(millis);
@@ -214,8 +222,8 @@ impl Timing {
 
 impl Default for Timing {
     fn default() -> Self {
-        let [heartbeat, election_min, election_max] =
-            [Self::DEFAULT_HEARTBEAT_MS, 150, 250].map(Duration::from_millis);
+        let heartbeat = Duration::from_millis(Self::DEFAULT_HEARTBEAT_MS);
+        let [election_min, election_max] = kvstore_wire::raft::DEFAULT_ELECTION_TIMEOUTS;
         Self { heartbeat, election_min, election_max }
     }
 }

@@ -104,6 +104,7 @@ mod simulation;
 mod slow_links;
 mod snapshots;
 mod stalls;
+mod suspicion;
 
 /// Declares one test per script, and the list `SCRIPTS` of their names.
 macro_rules! scripts {

@@ -110,6 +110,7 @@ impl Simulation {
             config.max_append_bytes = 100;
             config.window_messages = 3;
             config.max_uncommitted_bytes = 2000;
+            config.detects_on_demand = true;
         };
         let mut cluster = Cluster::bootstrapped(conditions.nodes, small);
         if std::env::var_os("RAFT_SEED").is_some() {

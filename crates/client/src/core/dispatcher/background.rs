@@ -7,7 +7,7 @@ use kvstore_protocol::client::{MemberList, RequestBody, ResponseBody};
 use kvstore_protocol::hello::MemberAddress;
 
 use super::call::{Call, CallId, Pending};
-use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
+use super::{CALM_HEDGE_DELAY, DEFAULT_TIMEOUT, Dispatcher};
 
 /// The timeout of each member refresh and leader probe, and the minimum timeout of a lease renewal.
 /// A call that fails is followed by another.
@@ -120,7 +120,7 @@ impl Dispatcher {
         if !pending.attempts.is_within_hedge_delay() {
             pending.probe_at = Instant::MAX;
         } else if pending.probe_at <= now {
-            pending.probe_at = now + LEADER_HEDGE_DELAY;
+            pending.probe_at = now + CALM_HEDGE_DELAY;
             if self.leader_probe.is_none() {
                 self.leader_probe = Some(self.begin(now, now + CALL_TIMEOUT, RequestBody::Members));
             }

@@ -8,7 +8,7 @@ use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{ExportStep, Operation, RequestBody, RequestError, ResponseBody};
 
 use super::{
-    EXPORT_HEDGE_DELAY, GIVE_UP, LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY, READ_HEDGE_DELAY,
+    CALM_HEDGE_DELAY, EXPORT_HEDGE_DELAY, GIVE_UP, MAX_HEDGE_DELAY, PARKED_HEDGE_DELAY,
     TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::core::attempts::{Attempt, Attempts, NamedBy, RetryDecision, meaning_of};
@@ -299,19 +299,19 @@ impl Pending {
 
     /// Returns whether to stop retrying a write whose attempts were all rejected, because its
     /// deadline is near. A retry that got no response in time would turn a certain failure into an
-    /// unknown outcome. `for_leader` is the hedge delay for the leader.
-    pub(super) fn should_stop_retrying(&self, now: Instant, for_leader: Duration) -> bool {
+    /// unknown outcome. `usual` returns the hedge delay of a write.
+    pub(super) fn should_stop_retrying(&self, now: Instant, usual: impl Fn() -> Duration) -> bool {
         let last_attempt_margin =
-            self.hedge_delay(true, for_leader).min(self.deadline.since(self.began) / 10);
+            || usual().max(CALM_HEDGE_DELAY).min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent > 0 && !self.attempts.perhaps_applied();
         matches!(self.asked, Call::Write(_))
             && is_rejected
-            && self.deadline.since(now) < last_attempt_margin
+            && self.deadline.since(now) < last_attempt_margin()
     }
 
-    /// Returns how long to wait for a node's response before also trying other nodes. `for_leader`
-    /// is that delay for an ordinary request to the leader.
-    pub(super) fn hedge_delay(&self, leads: bool, for_leader: Duration) -> Duration {
+    /// Returns how long to wait for a node's response before also trying other nodes. `usual` is
+    /// that delay for an ordinary request with the call's route.
+    pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
         match (self.route, &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
             // Do not try other nodes while one is taking a snapshot. That can take any amount of
@@ -326,13 +326,13 @@ impl Pending {
             (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
                 self.deadline.since(self.began)
             }
-            (_, Call::Other(body)) if body.has(Flag::Login) => LEADER_HEDGE_DELAY_MAX,
-            (_, Call::Other(RequestBody::HashPassword { .. })) => LEADER_HEDGE_DELAY_MAX,
-            (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
+            (_, Call::Other(body)) if body.has(Flag::Login) => MAX_HEDGE_DELAY,
+            (_, Call::Other(RequestBody::HashPassword { .. })) => MAX_HEDGE_DELAY,
+            (Route::Any | Route::Given, _) => usual,
             (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => {
                 TRANSFER_HEDGE_DELAY
             }
-            (Route::Leader, _) if leads => for_leader,
+            (Route::Leader, _) if leads => usual,
             (Route::Leader, _) => PARKED_HEDGE_DELAY,
         }
     }

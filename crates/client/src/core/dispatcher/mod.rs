@@ -23,15 +23,16 @@
 //! a new id only if no attempt under the old one took effect or ever will.
 //!
 //! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to
-//! all other nodes ("fans out").
+//! all other nodes ("fans out"). That delay is twice the longest recent latency of such requests,
+//! and at least a few milliseconds. `crates/client/src/core/known_nodes/hedge_delay.rs` has the rule.
 //!
 //! | event | reaction |
 //! |---|---|
 //! | a redirect names a leader with a higher term | send to that leader immediately |
 //! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
-//! | the leader does not respond within [`LEADER_HEDGE_DELAY`] (less with a short election timeout), or twice its recent latency | the same; a late response is still accepted |
+//! | the leader does not respond within the hedge delay | the same; a late response is still accepted |
 //! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
-//! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
+//! | a read has no response within the hedge delay, or a follower holds a write for [`PARKED_HEDGE_DELAY`] | fan out |
 //! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
 //! | the dispatcher has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
@@ -131,8 +132,10 @@ use self::login::Login;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
-pub use super::known_nodes::{GIVE_UP, LEADER_HEDGE_DELAY, LinkId, REPLACEMENT_DELAY};
-use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
+pub use super::known_nodes::{
+    CALM_HEDGE_DELAY, GIVE_UP, LinkId, MAX_HEDGE_DELAY, REPLACEMENT_DELAY,
+};
+use super::known_nodes::{KnownNode, KnownNodes, Latency, LinkState, NO_CLUSTER};
 pub use super::last_error::{Absence, LastError};
 pub use super::leases::{LeaseStatus, Leases, MAX_RENEWAL_REQUESTS, renewal_results};
 use super::reply::Reply;
@@ -140,16 +143,10 @@ use super::send_queue::SendQueue;
 use super::watches::WatchOptions;
 pub use super::watches::{WatchId, WatchStatus, Watches};
 
-/// The maximum time to wait for the leader before also trying other nodes, however slow it has been
-/// recently.
-pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long to wait for a follower that was sent a leader-only request before also trying other
 /// nodes. It exceeds the 150 ms for which a follower may hold the request while it waits for a
 /// leader.
 pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// How long to wait for a read before also trying other nodes. The node may have to wait for an
-/// election to finish.
-pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for a leadership transfer before also trying other nodes. The response comes
 /// only once the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -300,11 +297,10 @@ pub struct Dispatcher {
     next_spare_at: Instant,
     /// The minimum delay between the spare connection at `next_spare_at` and the one after it.
     spare_pause: Duration,
-    /// The leader's recent write latency: an exponential moving average that gives the newest
-    /// sample a weight of 1/4.
-    usual: Duration,
-    /// The newest sample in `usual`.
-    latest: Duration,
+    /// The latencies of the writes that the leader has served.
+    writes: Latency,
+    /// The latencies of the requests that need no leader to serve them.
+    reads: Latency,
     next_request: u64,
     rng: StdRng,
 }
@@ -339,8 +335,8 @@ impl Dispatcher {
             watched_index: LogIndex(0),
             next_spare_at: Instant::MAX,
             spare_pause: SPARE_PAUSE_MIN,
-            usual: Duration::ZERO,
-            latest: Duration::ZERO,
+            writes: Latency::default(),
+            reads: Latency::default(),
             next_request: 1,
             rng: StdRng::seed_from_u64(seed),
         }

@@ -9,8 +9,8 @@ use rand::RngExt;
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{
-    Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LEADER_HEDGE_DELAY,
-    LEADER_HEDGE_DELAY_MAX, LinkId, PAUSE_MAX, PAUSE_MIN, PROBING_CALLS, SPARE_PAUSE_MAX,
+    Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN,
+    PROBING_CALLS, SPARE_PAUSE_MAX,
 };
 use crate::core::attempts::{Attempt, RetryDecision};
 use crate::core::error::{Error, WriteId};
@@ -56,7 +56,7 @@ impl Dispatcher {
         if let Some(step) = self.check_endpoints(pending, now) {
             return step;
         }
-        if pending.should_stop_retrying(now, self.leader_hedge_delay()) {
+        if pending.should_stop_retrying(now, || self.hedge_delay(Route::Leader)) {
             return Step::Wait(Wake { at: pending.deadline, on_link_change: false });
         }
         match pending.pause_until {
@@ -259,11 +259,11 @@ impl Dispatcher {
         }
         let reported = if leads { None } else { self.leader_to_report(pending, now) };
         let is_relayed = reported.is_some_and(|leader| leader.relay);
-        let for_leader = self.leader_hedge_delay();
+        let usual = self.hedge_delay(pending.route);
         let hedge_delay = if is_relayed {
-            pending.hedge_delay(true, for_leader).max(pending.hedge_delay(false, for_leader))
+            pending.hedge_delay(true, usual).max(pending.hedge_delay(false, usual))
         } else {
-            pending.hedge_delay(leads, for_leader)
+            pending.hedge_delay(leads, usual)
         };
         // Every node may need longer than the hedge delay to begin a large export, and closing the
         // connection would discard its work.
@@ -310,12 +310,9 @@ impl Dispatcher {
         }
     }
 
-    /// Returns how long to wait for the leader before also trying other nodes.
-    fn leader_hedge_delay(&self) -> Duration {
-        // The average starts at zero and rises slowly, so only the latest write shows in time that
-        // a shortened delay is too short.
-        let shortest = self.known.base_hedge_delay().max(LEADER_HEDGE_DELAY.min(self.latest * 2));
-        (self.usual * 2).clamp(shortest, LEADER_HEDGE_DELAY_MAX)
+    /// Returns the hedge delay of an ordinary request with this route.
+    fn hedge_delay(&self, route: Route) -> Duration {
+        self.known.hedge_delay(if route == Route::Leader { self.writes } else { self.reads })
     }
 
     /// Returns the leader that an attempt at a follower reports as unresponsive, if any.

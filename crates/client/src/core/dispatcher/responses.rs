@@ -6,7 +6,7 @@ use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
-use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError};
+use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError, MAX_HEDGE_DELAY};
 use crate::core::attempts::{Attempt, NamedBy, RetryDecision};
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
@@ -55,8 +55,10 @@ impl Dispatcher {
                 if matches!(pending.asked, Call::Write(_))
                     && (attempt.to_leader || relayed_to.is_some())
                 {
-                    self.latest = now.since(attempt.sent_at);
-                    self.usual = (self.usual * 3 + self.latest) / 4;
+                    self.writes.record(now, now.since(attempt.sent_at));
+                } else if pending.route != Route::Leader && attempt.hedge_delay <= MAX_HEDGE_DELAY {
+                    // A longer delay marks a request that is slow by nature, such as a snapshot.
+                    self.reads.record(now, now.since(attempt.sent_at));
                 }
                 // Requests that go only to the caller's endpoints, such as a status request or
                 // stale read, succeed even during an outage. So they do not show that the cluster

@@ -8,7 +8,7 @@
 //! 1. A follower has held a request that reported the leader as unresponsive, and has then
 //!    redirected the client to the same leader. So the leader is alive.
 //! 2. The client has no connection to the leader, or the leader has not responded to a status
-//!    request within [`LEADER_HEDGE_DELAY`]. Even a busy leader responds to a status request
+//!    request within [`CALM_HEDGE_DELAY`]. Even a busy leader responds to a status request
 //!    without waiting for a disk or another node. The exception is a leader whose log is full, and
 //!    that leader rejects relayed writes.
 //!
@@ -17,7 +17,7 @@
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::UnresponsiveLeader;
 
-use super::{GIVE_UP, KnownNode, KnownNodes, LEADER_HEDGE_DELAY, LinkId};
+use super::{CALM_HEDGE_DELAY, GIVE_UP, KnownNode, KnownNodes, LinkId};
 
 /// The state of a client whose leader is alive but has not responded to it.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +43,7 @@ impl KnownNodes {
             node.last_error.as_ref().is_some_and(|error| error.is_unauthenticated)
         };
         self.detour.is_some_and(|detour| {
-            self.leader_link().is_none() || detour.since + LEADER_HEDGE_DELAY <= now
+            self.leader_link().is_none() || detour.since + CALM_HEDGE_DELAY <= now
         }) && !self.leaders().any(is_rejected)
     }
 

@@ -1,15 +1,50 @@
-//! Shortens the hedge delay for a cluster whose election timeout is shorter than the default.
+//! The *hedge delay*: how long a client waits for a response or a dial before it also tries other
+//! nodes.
 //!
-//! Such a cluster replaces an unresponsive leader before [`LEADER_HEDGE_DELAY`] has passed, so the
-//! client would be the slowest part of a failover.
+//! One rule gives the delay for writes, reads and dials. It is twice the longest of these:
+//!
+//! - the longest recent latency of that kind of request, up to [`CALM_HEDGE_DELAY`];
+//! - its average latency, up to [`MAX_HEDGE_DELAY`];
+//! - the round trip to each connected node, up to [`CALM_HEDGE_DELAY`].
+//!
+//! A hedged request makes the followers probe the leader, so a short delay shortens the failover
+//! from a frozen leader. But extra attempts would slow a busy node further, and so cause even more
+//! extra attempts. Each slow response therefore lengthens the delay immediately.
 
-use kvstore_core::time::Duration;
+use kvstore_core::recent_max::RecentMax;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_wire::raft::DEFAULT_ELECTION_TIMEOUTS;
 
-use super::{KnownNodes, LEADER_HEDGE_DELAY};
+use super::KnownNodes;
 
-/// The shortest hedge delay, whatever a server hello says. A healthy node's process can wait this
-/// long for a core.
-const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
+/// The shortest hedge delay. A healthy node's process can wait this long for a core.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(4);
+/// The longest hedge delay that a single slow response causes. It is two thirds of the default
+/// election timeout, so that a request already waits on the followers when one of them wins.
+pub const CALM_HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// The longest hedge delay, however slow the responses have been.
+pub const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The latency to assume until one has been measured. It allows for a TLS handshake, and for a sync
+/// on most disks.
+const ASSUMED_LATENCY: Duration = Duration::from_millis(15);
+/// How long the longest latency is remembered at least.
+const MEMORY: Duration = Duration::from_secs(1);
+
+/// The recent latencies of one kind of request.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::core) struct Latency {
+    /// An exponential moving average that gives the newest sample a weight of 1/4.
+    average: Duration,
+    /// This is `None` until there is a sample.
+    longest: Option<RecentMax>,
+}
+
+impl Latency {
+    pub(in crate::core) fn record(&mut self, now: Instant, latency: Duration) {
+        self.average = (self.average * 3 + latency) / 4;
+        self.longest.get_or_insert(RecentMax::new(MEMORY)).record(now, latency);
+    }
+}
 
 impl KnownNodes {
     /// Returns the longest election timeout that a connected node has reported, if any has.
@@ -17,17 +52,15 @@ impl KnownNodes {
         self.nodes.iter().filter(|node| node.is_up()).filter_map(|node| node.election_timeout).max()
     }
 
-    /// Returns how long to wait for a dial, and at least how long to wait for the leader, before
-    /// also trying other nodes.
-    ///
-    /// The delay is two thirds of the election timeout, so that a request already waits on the
-    /// followers when one of them wins. It is at least twice the round trip to each connected node,
-    /// and at most [`LEADER_HEDGE_DELAY`].
-    pub(in crate::core) fn base_hedge_delay(&self) -> Duration {
-        let Some(election_timeout) = self.election_timeout() else { return LEADER_HEDGE_DELAY };
+    /// Returns the hedge delay for requests with this `latency`. A dial has the default one.
+    pub(in crate::core) fn hedge_delay(&self, latency: Latency) -> Duration {
+        // Nodes with a raised election timeout replace no leader early, so haste would gain nothing.
+        let is_raised = self.election_timeout() > Some(DEFAULT_ELECTION_TIMEOUTS[0]);
+        let least = if is_raised { CALM_HEDGE_DELAY } else { MIN_HEDGE_DELAY };
+        let longest = latency.longest.map_or(ASSUMED_LATENCY, |longest| longest.get());
         let connected = self.nodes.iter().filter(|node| node.is_up());
-        let delay =
-            connected.map(|node| node.round_trip * 2).fold(election_timeout * 2 / 3, Ord::max);
-        delay.clamp(MIN_HEDGE_DELAY, LEADER_HEDGE_DELAY)
+        let longest = connected.map(|node| node.round_trip).fold(longest, Ord::max);
+        let for_longest = (longest * 2).clamp(least, CALM_HEDGE_DELAY);
+        (latency.average * 2).clamp(for_longest, MAX_HEDGE_DELAY)
     }
 }

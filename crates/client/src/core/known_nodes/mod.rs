@@ -21,6 +21,8 @@ pub(super) use kvstore_protocol::client::properties::Route;
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
 use self::detour::Detour;
+pub(super) use self::hedge_delay::Latency;
+pub use self::hedge_delay::{CALM_HEDGE_DELAY, MAX_HEDGE_DELAY};
 use self::overdue_dials::OverdueDial;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
@@ -30,13 +32,6 @@ use super::last_error::{LastError, none_reachable};
 /// How long an unresponsive node stays demoted, which means that it is tried after all other nodes.
 /// Any message from the node ends the demotion early.
 const DEMOTION: Duration = Duration::from_secs(5);
-/// How long to wait for the leader, or for a dial, before also trying other nodes. The delay is
-/// shorter if the nodes report an election timeout below the default.
-///
-/// The delay for the leader is twice its recent write latency, if that is longer. The extra
-/// attempts are cheap only if the leader is down. They would slow a busy leader further, which
-/// would cause even more extra attempts.
-pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// How long a dial, or a connection to a nearby node with an overdue response, may go without any
 /// progress before the dispatcher dials again.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
@@ -286,7 +281,7 @@ impl KnownNodes {
         self.next_link += 1;
         assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
-        self.nodes[index].dial_hedge_delay = self.base_hedge_delay();
+        self.nodes[index].dial_hedge_delay = self.hedge_delay(Latency::default());
         self.nodes[index].recheck_at = now + DEMOTION;
         link
     }

@@ -14,6 +14,7 @@ use crate::core::error::UnknownReason;
 mod cut_off;
 mod detour;
 mod endpoint_check;
+mod hedge_delay;
 mod idle;
 mod leader;
 mod locks;
@@ -23,7 +24,6 @@ mod nodes;
 mod outcomes;
 mod relay;
 mod replacement;
-mod short_timeouts;
 mod slow_commits;
 mod slow_link;
 
@@ -64,7 +64,8 @@ impl Script {
             term: 5,
             cluster: Some(1),
             cluster_time: 1_000_000,
-            election_timeout_ms: 150,
+            // With a raised timeout, the hedge delay is 100 ms however quick a script is.
+            election_timeout_ms: 1_000,
             links: [LinkId(0); 3],
             sent: [None, None, None],
             result: None,
@@ -75,7 +76,7 @@ impl Script {
     fn with_put_at_leader() -> Self {
         let mut script = Self::new(&[A, B, C]);
         script.put();
-        assert_eq!(script.pull(), "dial a, wait 100");
+        assert_eq!(script.pull(), "dial a, wait 30");
         script.server_hello(A);
         assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
         script

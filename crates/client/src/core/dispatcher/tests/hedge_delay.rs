@@ -1,0 +1,98 @@
+//! Tests how the hedge delay follows the measured latencies and the nodes' election timeout.
+
+use super::*;
+
+/// Returns a dispatcher with a put, whose dial of `node` took `dial_ms` and has ended with a server
+/// hello that reports `election_timeout_ms`.
+fn connected_to(node: usize, dial_ms: u64, election_timeout_ms: u32) -> Script {
+    let mut script = Script { election_timeout_ms, ..Script::new(&[node]) };
+    script.put();
+    assert!(script.pull().ends_with("wait 30"), "nothing has been measured yet");
+    script.advance(dial_ms);
+    script.server_hello(node);
+    script
+}
+
+/// Returns the hedge delay of a put that follows puts with these latencies, in milliseconds.
+fn delay_after(election_timeout_ms: u32, latencies_ms: &[u64]) -> u64 {
+    let mut script = connected_to(A, 0, election_timeout_ms);
+    for (revision, latency_ms) in (11..).zip(latencies_ms) {
+        script.pull();
+        script.advance(*latency_ms);
+        script.written(A, revision, false);
+        script.done();
+        script.put();
+    }
+    let actions = script.pull();
+    let (_, until) = actions.rsplit_once("wait ").expect("the put waits");
+    until.parse::<u64>().expect("a time") - script.now.as_millis()
+}
+
+#[test]
+fn put_reaches_the_followers_soon_after_a_quick_leader_freezes() {
+    let mut script = connected_to(A, 0, 150);
+    script.pull();
+    script.written(A, 11, false);
+    script.done();
+    script.put();
+    assert_eq!(script.pull(), "put a seq 2 ack 2, wait 4");
+    script.advance(4);
+    assert_eq!(script.pull(), "dial b, dial c, wait 34");
+    script.server_hello(B);
+    assert!(script.pull().starts_with("put b seq 2 ack 2 silent 1@5"));
+}
+
+#[test]
+fn new_client_hedges_its_dial_of_a_frozen_leader() {
+    let mut script = connected_to(B, 0, 150);
+    assert_eq!(script.pull(), "dial a, wait 30");
+    script.advance(30);
+    assert!(script.pull().contains("put b seq 1 ack 1 silent 1@5"));
+}
+
+#[test]
+fn hedge_delay_is_at_least_twice_the_round_trip() {
+    assert_eq!(connected_to(A, 25, 150).pull(), "put a seq 1 ack 1, wait 75");
+}
+
+#[test]
+fn hedge_delay_is_twice_the_longest_recent_latency() {
+    assert_eq!(delay_after(150, &[]), 30);
+    assert_eq!(delay_after(150, &[1]), 4);
+    assert_eq!(delay_after(150, &[1, 18, 1, 1]), 36);
+    assert_eq!(delay_after(150, &[[18].as_slice(), &[2; 1_100]].concat()), 4);
+}
+
+#[test]
+fn only_a_slow_average_raises_the_hedge_delay_above_100_ms() {
+    assert_eq!(delay_after(150, &[90]), 100);
+    assert_eq!(delay_after(150, &[90; 20]), 179);
+}
+
+#[test]
+fn raised_election_timeout_keeps_the_hedge_delay_at_100_ms() {
+    for (reported_ms, delay_ms, accepted_ms) in [
+        (0, 4, None),
+        (1, 4, Some(1)),
+        (150, 4, Some(150)),
+        (151, 100, Some(151)),
+        (60_000, 100, Some(60_000)),
+        (60_001, 4, None),
+        (u32::MAX, 4, None),
+    ] {
+        assert_eq!(delay_after(reported_ms, &[1]), delay_ms);
+        let dispatcher = connected_to(A, 0, reported_ms).dispatcher;
+        assert_eq!(dispatcher.election_timeout(), accepted_ms.map(Duration::from_millis));
+    }
+}
+
+#[test]
+fn longest_election_timeout_of_the_connected_nodes_applies() {
+    let mut script = connected_to(B, 0, 5_000);
+    script.pull();
+    script.election_timeout_ms = 30;
+    script.server_hello(A);
+    assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
+    script.lost(B);
+    assert_eq!(script.dispatcher.election_timeout(), Some(Duration::from_millis(30)));
+}

@@ -1,0 +1,263 @@
+//! Detection on demand: replaces a frozen leader before the election timeout, if a caller waits.
+//!
+//! A machine that freezes or loses power closes no connection. Short heartbeats would reveal that
+//! sooner, but cost CPU time all day. So a follower instead *probes* its leader when a caller has
+//! been [waiting](Waiting) and the leader is quiet:
+//!
+//! 1. It sends a ReadIndex request to the leader, which responds without waiting for its disk.
+//! 2. It sends the same request to the other voters, which then probe the leader too.
+//! 3. Any message from the leader ends the suspicion. If none arrives within the follower's *wait*,
+//!    the follower presumes that the leader is dead, as after a refused connection.
+//!
+//! A voter whose probe is answered keeps rejecting candidates, so only a leader that is silent
+//! towards a majority is replaced. A client can cause probes, but no more than two in each wait.
+//! Safety depends on none of this, for the reasons in [`stickiness`](super::stickiness).
+//!
+//! # The wait
+//!
+//! The wait is a multiple of the longest recent delay of the leader's heartbeats and of its
+//! responses to probes. The latter include the round trip, which a probe measures every few seconds
+//! even if no caller waits. A *false alarm* is a leader that was presumed dead, but responded before
+//! the election timer would have replaced it. Each voter that supported the election sees that
+//! response, and lengthens its wait for at least [`FALSE_ALARM_MEMORY`].
+//!
+//! A wait of more than half the election timeout would gain little, so only the timer then detects
+//! a failure. Two false alarms in a row always lead there.
+
+use super::core::Core;
+use super::node::Raft;
+use kvstore_core::recent_max::RecentMax;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Term;
+use kvstore_wire::entry::Member;
+
+/// The shortest wait. A healthy leader's loop can wait 5 ms for its disk.
+const MIN_WAIT: Duration = Duration::from_millis(7);
+/// The wait is at least this many times the longest recent delay.
+const DELAY_FACTOR: u32 = 3;
+/// The wait is at least this many times the silence that caused a false alarm.
+const FALSE_ALARM_FACTOR: u32 = 4;
+/// How long a delay is remembered at least.
+const DELAY_MEMORY: Duration = Duration::from_secs(5);
+/// How long a false alarm is remembered at least.
+const FALSE_ALARM_MEMORY: Duration = Duration::from_mins(30);
+/// The time between two measurements of the round trip. It is shorter than [`DELAY_MEMORY`], so
+/// that the recent delays always include one.
+const MEASURING_PERIOD: Duration = Duration::from_secs(4);
+/// How long a process times the heartbeats before it judges any leader by them.
+const WARM_UP: Duration = Duration::from_millis(500);
+
+/// Whether a follower's callers wait for the leader. Raft itself knows of the reads that do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Waiting {
+    /// No caller waits.
+    #[default]
+    No,
+    /// A caller has waited since this time.
+    Since(Instant),
+    /// A large request is on its way to the leader. A probe would be queued behind it, so the
+    /// leader's silence means nothing.
+    BehindLargeRequest,
+}
+
+/// A ReadIndex request that measures the leader's response time.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    request: u64,
+    sent_at: Instant,
+}
+
+/// What a node has measured of its leaders, and whether it suspects the current one.
+#[derive(Debug)]
+pub(super) struct Suspicion {
+    waiting: Waiting,
+    /// Whether another member suspects the leader, and this node has yet to probe it.
+    is_prompted: bool,
+    /// When this node last had a sign of life from the leader.
+    heard_at: Instant,
+    /// When this node probed the leader for a caller, if it has heard nothing since.
+    since: Option<Instant>,
+    /// The last leader that this node left under suspicion, and when that suspicion began.
+    abandoned: Option<(Member, Instant)>,
+    delays: RecentMax,
+    false_alarms: RecentMax,
+    /// When the current leader's last round of heartbeats arrived.
+    heartbeat_at: Option<Instant>,
+    /// When the [`WARM_UP`] ends. It begins with the first heartbeat.
+    warm_at: Option<Instant>,
+    /// The oldest probe that has no response yet.
+    probe: Option<Probe>,
+    /// The term whose leader has last responded to a probe in time, and when it did.
+    measured: Option<(Term, Instant)>,
+}
+
+impl Default for Suspicion {
+    fn default() -> Self {
+        Self {
+            waiting: Waiting::No,
+            is_prompted: false,
+            heard_at: Instant::ZERO,
+            since: None,
+            abandoned: None,
+            delays: RecentMax::new(DELAY_MEMORY),
+            false_alarms: RecentMax::new(FALSE_ALARM_MEMORY),
+            heartbeat_at: None,
+            warm_at: None,
+            probe: None,
+            measured: None,
+        }
+    }
+}
+
+impl Raft {
+    /// Reports whether callers wait for the leader. Call this before taking a turn's messages.
+    pub fn set_waiting(&mut self, waiting: Waiting) {
+        self.core.suspicion.waiting = waiting;
+    }
+}
+
+/// The rules that depend on the rest of a node's state.
+impl Core {
+    /// Returns how long `leader` may leave a probe without a response, or `None` if only the
+    /// election timer may replace it.
+    pub(super) fn wait_for(&self, leader: Member) -> Option<Duration> {
+        let Suspicion { waiting, delays, false_alarms, measured, .. } = &self.suspicion;
+        let wait =
+            MIN_WAIT.max(delays.get() * DELAY_FACTOR).max(false_alarms.get() * FALSE_ALARM_FACTOR);
+        let is_useful = measured.is_some_and(|(term, _)| term == self.term())
+            && *waiting != Waiting::BehindLargeRequest
+            && wait <= self.config.election_min / 2
+            && self.timeouts.recurring().is_none()
+            && self.links.contains_key(&leader)
+            && self.least_wait(leader).is_zero();
+        is_useful.then_some(wait)
+    }
+
+    /// Returns when to probe `leader` for a caller, or [`Instant::MAX`] if that is not needed. The
+    /// follower's reads have waited since `reads_since`.
+    pub(super) fn probe_due_at(&self, leader: Member, reads_since: Option<Instant>) -> Instant {
+        let suspicion = &self.suspicion;
+        let waiting_since = match (suspicion.waiting, reads_since) {
+            _ if suspicion.since.is_some() => return Instant::MAX,
+            _ if suspicion.is_prompted => Instant::ZERO,
+            (Waiting::Since(since), reads) => reads.map_or(since, |reads| reads.min(since)),
+            (_, Some(reads)) => reads,
+            (_, None) => return Instant::MAX,
+        };
+        let quiet_since = waiting_since.max(suspicion.heard_at);
+        self.wait_for(leader).map_or(Instant::MAX, |wait| quiet_since + wait / 2)
+    }
+
+    /// Returns when the suspicion of `leader` becomes a presumption of its death, or
+    /// [`Instant::MAX`] if there is none. A learner would only lose its leader, so it keeps waiting.
+    pub(super) fn suspicion_ends_at(&self, leader: Member) -> Instant {
+        let since = self.suspicion.since.filter(|_| self.is_voter());
+        since.and_then(|since| Some(since + self.wait_for(leader)?)).unwrap_or(Instant::MAX)
+    }
+
+    /// Returns whether `leader` has been silent for the whole wait.
+    ///
+    /// If this process has woken late, it waits once more. The leader may share its machine, and
+    /// have been paused too.
+    pub(super) fn has_fallen_silent(&mut self, now: Instant, leader: Member) -> bool {
+        let ends_at = self.suspicion_ends_at(leader);
+        let lateness = now.since(ends_at);
+        if lateness > MIN_WAIT / 2 {
+            self.record_delay(now, lateness);
+            self.suspicion.on_sign_of_life(now);
+            return false;
+        }
+        now >= ends_at
+    }
+
+    /// Times a round of heartbeats, and returns whether to measure the round trip now.
+    pub(super) fn time_heartbeat(&mut self, now: Instant) -> bool {
+        if !self.config.detects_on_demand {
+            return false;
+        }
+        if let Some(previous) = self.suspicion.heartbeat_at.replace(now) {
+            self.record_delay(now, now.since(previous + self.config.heartbeat));
+        }
+        // A new leader responds to a probe only once an entry of its term is committed.
+        let is_serving = self.log.term_at(self.log.committed()) == Some(self.term());
+        let (term, timeout, suspicion) =
+            (self.term(), self.config.election_max, &mut self.suspicion);
+        // Only a sample lets old false alarms expire.
+        suspicion.false_alarms.record(now, Duration::ZERO);
+        if suspicion.probe.take_if(|probe| now.since(probe.sent_at) > timeout).is_some() {
+            suspicion.measured = None;
+        }
+        let is_current = |(measured, at)| measured == term && now < at + MEASURING_PERIOD;
+        now >= *suspicion.warm_at.get_or_insert(now + WARM_UP)
+            && is_serving
+            && suspicion.probe.is_none()
+            && !suspicion.measured.is_some_and(is_current)
+    }
+
+    /// Times the leader's response to the ReadIndex request with this number.
+    pub(super) fn time_response(&mut self, now: Instant, request: u64) {
+        if let Some(probe) = self.suspicion.probe.take_if(|probe| probe.request <= request) {
+            let is_timely = self.record_delay(now, now.since(probe.sent_at));
+            self.suspicion.measured = is_timely.then_some((self.term(), now));
+        }
+    }
+
+    /// Records a false alarm if `from` was presumed dead too early. Call this for every message,
+    /// whatever its term.
+    pub(super) fn check_for_false_alarm(&mut self, now: Instant, from: Member) {
+        if let Some((_, since)) = self.suspicion.abandoned.take_if(|(leader, _)| *leader == from)
+            && now.since(since) <= self.config.election_max
+        {
+            self.suspicion.false_alarms.record(now, now.since(since));
+        }
+    }
+
+    /// Records a delay, unless the election timer would have ended it too. Returns whether it did.
+    fn record_delay(&mut self, now: Instant, delay: Duration) -> bool {
+        let is_short = delay <= self.config.election_max;
+        if is_short {
+            self.suspicion.delays.record(now, delay);
+        }
+        is_short
+    }
+}
+
+impl Suspicion {
+    /// Ends any suspicion, because the leader is alive or this node could not have heard it.
+    pub(super) fn on_sign_of_life(&mut self, now: Instant) {
+        self.heard_at = now;
+        self.since = None;
+        self.is_prompted = false;
+    }
+
+    /// Notes that another member suspects the leader.
+    pub(super) fn on_prompted(&mut self) {
+        self.is_prompted = true;
+    }
+
+    /// Begins to suspect the leader, and returns whether the other voters must be prompted. They
+    /// already are if one of them has prompted this node.
+    pub(super) fn begin(&mut self, now: Instant) -> bool {
+        self.since = Some(now);
+        !self.is_prompted
+    }
+
+    /// Starts to time the ReadIndex request with this number, unless an earlier one is being timed.
+    pub(super) fn on_probe_sent(&mut self, now: Instant, request: u64) {
+        self.probe.get_or_insert(Probe { request, sent_at: now });
+    }
+
+    /// Discards the state that concerns `leader`, but remembers whether it was under suspicion.
+    pub(super) fn on_leader_lost(&mut self, leader: Member) {
+        self.abandoned = self.since.take().map(|since| (leader, since)).or(self.abandoned);
+        self.is_prompted = false;
+        self.heartbeat_at = None;
+        self.probe = None;
+    }
+
+    /// Notes that the link to `peer` is down. Its next message may come from a new process, which
+    /// would not show that the old one was alive.
+    pub(super) fn on_link_down(&mut self, peer: Member) {
+        self.abandoned.take_if(|(leader, _)| *leader == peer);
+    }
+}
