@@ -62,7 +62,7 @@ fn main() -> Result<()> {
     if let (Some(put), Some(floor)) = (table.median(cluster::PUT), table.median(cluster::FLOOR)) {
         let ratio = put.div_duration_f64(floor);
         println!(
-            "\nThe median put takes {ratio:.1} times its floor of one sync and two round trips."
+            "\nThe median put takes {ratio:.1} times its floor of syncs and round trips."
         );
     }
     Ok(())

@@ -114,6 +114,8 @@ impl NodeOptions {
     /// Sets the interval between heartbeats, and the range of the randomized election timeout, in
     /// whole milliseconds. The defaults are 30 ms and 150 to 250 ms. Three heartbeats must fit into
     /// the shortest timeout. Give all members the same values.
+    ///
+    /// While a client waits, a frozen leader is replaced much sooner, unless you raise the range.
     #[must_use]
     pub fn with_timing(self, heartbeat: Duration, election: Range<Duration>) -> Self {
         let whole = |duration| Duration::from_millis(kvstore_core::time::millis(duration));

@@ -67,6 +67,8 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "MS", default_value_t = Timing::DEFAULT_HEARTBEAT_MS, help_heading = "Timing")]
     pub(crate) heartbeat_ms: u64,
     /// The range of the randomized election timeout, in milliseconds.
+    ///
+    /// While a client waits, a frozen leader is replaced much sooner, unless you raise this range.
     #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
     #[arg(help_heading = "Timing")]
     pub(crate) election_ms: String,

@@ -206,7 +206,7 @@ fn replica_options(start: &Start, versions: VersionRange) -> ReplicaOptions {
             election_min,
             election_max,
             resumes_leadership: start.always_relays,
-            detects_on_demand: start.timing.detects_on_demand(),
+            detects_on_demand: election_min <= start.limits.raft.election_min,
             seed: start.seed,
             ..start.limits.raft
         },
