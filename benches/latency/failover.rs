@@ -1,4 +1,4 @@
-//! Measures the time from a signal to the leader until a new leader has acknowledged a write.
+//! Measures the time from a signal to the leader until a new leader has served a call.
 //!
 //! docs/internals/failover.md explains where that time goes.
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use criterion::Criterion;
 use kvstore_client::{Client, Term};
-use kvstore_local_cluster::{TIMEOUT, place_of};
+use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 
 use crate::VALUE_BYTES;
@@ -27,24 +27,39 @@ const PUTS_BEFORE_KILL: usize = 20;
 /// leader's connections in TIME_WAIT for a minute. If a later redial reuses the ports of one, Linux
 /// refuses only its second SYN, two ticks later. That would delay a few percent of the trials.
 const TRIALS_PER_CLUSTER: usize = 12;
-/// The options for a quiet local network that docs/performance.md describes.
-const SHORT_TIMEOUTS: [&str; 2] = ["--heartbeat-ms=5", "--election-ms=25-50"];
+/// How long a client calls before a freeze. A restarted node replaces a leader early only once it
+/// has timed the heartbeats for 500 ms, and a client hedges early only once it has timed its calls.
+const WARM_UP: Duration = Duration::from_millis(700);
+/// The pause between two calls of the warm-up.
+const PAUSE: Duration = Duration::from_millis(2);
 
-/// Runs the benchmarks, and adds their latencies to `table`.
-pub(crate) fn run(criterion: &mut Criterion, table: &mut Table) {
+/// Makes one call, and returns the term of the node that served it.
+type Call = fn(&Client) -> Result<Term>;
+
+/// Runs the benchmarks in which the leader exits, and adds their latencies to `table`.
+pub(crate) fn run_exits(criterion: &mut Criterion, table: &mut Table) {
     let mut group = table.group(criterion, "failover");
-    for (name, signal) in
-        [("SIGKILL", Signal::KILL), ("SIGTERM", Signal::TERM), ("SIGSTOP", Signal::STOP)]
-    {
-        measure(&mut group, name, Nodes::start, |nodes| fail_over(nodes, signal));
+    for (name, signal) in [("SIGKILL", Signal::KILL), ("SIGTERM", Signal::TERM)] {
+        measure(&mut group, name, Nodes::start, |nodes| fail_over(nodes, signal, write));
     }
-    measure(
-        &mut group,
-        "SIGSTOP, 25-50 ms",
-        || Nodes::start_with(&SHORT_TIMEOUTS),
-        |nodes| fail_over(nodes, Signal::STOP),
-    );
     measure(&mut group, "SIGKILL, 16 writers", start_with_keys, fail_over_under_load);
+}
+
+/// Runs the benchmarks in which the leader freezes, and adds their latencies to `table`.
+pub(crate) fn run_freezes(criterion: &mut Criterion, table: &mut Table) {
+    let mut group = table.group(criterion, "failover");
+    let calls: [(&str, Call); 2] = [("SIGSTOP", write), ("SIGSTOP, only reads", read)];
+    for (name, call) in calls {
+        measure(&mut group, name, Nodes::start, |nodes| fail_over(nodes, Signal::STOP, call));
+    }
+}
+
+fn write(client: &Client) -> Result<Term> {
+    Ok(client.put("key", "value")?.term)
+}
+
+fn read(client: &Client) -> Result<Term> {
+    Ok(client.get("key")?.term)
 }
 
 /// Runs the benchmark `name`, and calls `start` for each [`TRIALS_PER_CLUSTER`] of its trials.
@@ -64,24 +79,33 @@ fn measure(
     });
 }
 
-/// Sends `signal` to the leader, and returns how long the failover took. It then restarts the old
-/// leader. Criterion's budget includes that time, although its result does not.
-fn fail_over(nodes: &mut Nodes, signal: Signal) -> Result<Duration> {
+/// Sends `signal` to the leader, and returns how long it took until `call` was served in a later
+/// term. It then restarts the old leader. Criterion's budget includes that time and the warm-up,
+/// although its result does not.
+fn fail_over(nodes: &mut Nodes, signal: Signal, call: Call) -> Result<Duration> {
     // Each trial has a new client, because a client waits longer for a leader after recent delays.
-    let (_, client) = nodes.connect(Role::Leader)?;
-    let before = client.put("key", "before")?;
-    let leader = place_of(before.node)?;
+    let (mut leader, client) = nodes.connect(Role::Leader)?;
+    let mut term = call(&client)?;
+    let began = Instant::now();
+    while signal == Signal::STOP && began.elapsed() < WARM_UP {
+        thread::sleep(PAUSE);
+        let latest = call(&client)?;
+        // A stall of the machine can cause an election.
+        if latest > term {
+            (leader, term) = (nodes.cluster.wait_until_whole()?, latest);
+        }
+    }
 
     let signalled = Instant::now();
     nodes.cluster.signal(leader, signal)?;
     // The old leader may acknowledge a few more writes before it handles SIGTERM.
-    while client.put("key", "after")?.term == before.term {
+    while call(&client)? == term {
         ensure!(signalled.elapsed() < TIMEOUT, "the leader still leads after {TIMEOUT:?}");
     }
     let latency = signalled.elapsed();
 
-    // Replace a stopped process instead of continuing it. A node that remembers several stalls
-    // extends its election timeout, which would slow down later trials.
+    // Replace a stopped process instead of continuing it. Its followers would otherwise take the
+    // freeze for a false alarm, and leave the later trials to their election timers.
     if signal == Signal::STOP {
         nodes.cluster.signal(leader, Signal::KILL)?;
     }

@@ -8,6 +8,7 @@
 //! cargo bench -- --save-baseline old     saves the results under a name
 //! cargo bench -- --baseline old          compares the results with the saved ones
 //! cargo bench -- --sample-size 1000 KILL measures at least 1,000 kills, idle and under load
+//! cargo bench -- --sample-size 200 STOP  measures enough freezes for a p99
 //! cargo bench -- --test                  runs each benchmark once, to check that it works
 //! ```
 //!
@@ -55,7 +56,9 @@ fn main() -> Result<()> {
     store::run(&mut criterion(2));
     log::run(&mut criterion(3), &mut table);
     cluster::run(&mut criterion(2), &mut table);
-    failover::run(&mut criterion(45), &mut table);
+    failover::run_exits(&mut criterion(45), &mut table);
+    // A freeze follows a long warm-up, so the usual number of samples would not fit into the time.
+    failover::run_freezes(&mut criterion_with_samples(45, 10), &mut table);
     Criterion::default().configure_from_args().final_summary();
 
     table.print();
@@ -71,10 +74,16 @@ fn main() -> Result<()> {
 /// Returns a runner that measures each benchmark for about `seconds`, unless the command line sets
 /// another time.
 fn criterion(seconds: u64) -> Criterion {
+    criterion_with_samples(seconds, 100)
+}
+
+/// Like [`criterion()`], but divides the time into this many `samples` of at least one operation.
+fn criterion_with_samples(seconds: u64, samples: usize) -> Criterion {
     let time = Duration::from_secs(seconds);
     Criterion::default()
         .warm_up_time(time / 10)
         .measurement_time(time)
+        .sample_size(samples)
         // With the default of 100,000, the statistics take longer than the measurements.
         .nresamples(10_000)
         .configure_from_args()

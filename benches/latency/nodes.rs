@@ -30,16 +30,7 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts the nodes with the default settings, and returns once they have a leader.
     pub(crate) fn start() -> Result<Self> {
-        Self::start_with(&[])
-    }
-
-    /// Starts the nodes with these additional `options`, and returns once they have a leader.
-    pub(crate) fn start_with(options: &[&str]) -> Result<Self> {
-        let arguments = |node, ports: &[u16]| {
-            let options = options.iter().map(ToString::to_string);
-            list_of_others(node, ports).into_iter().chain(options).collect()
-        };
-        let (cluster, _cleaner) = prepare(program()?, NODES, arguments)?;
+        let (cluster, _cleaner) = prepare(program()?, NODES, list_of_others)?;
         let mut nodes = Self { cluster, _cleaner };
         for node in 0..NODES {
             nodes.cluster.start(node)?;
