@@ -17,6 +17,8 @@ use crate::hosts::Hosts;
 
 /// The limit for each wait for the cluster.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// The options with which etcd replaces a leader as soon as it can on a quiet local network.
+const TUNED: [&str; 4] = ["--heartbeat-interval", "5", "--election-timeout", "25"];
 
 /// A program that takes etcd's flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -74,6 +76,15 @@ impl Etcd {
     /// Starts etcd on `hosts`, with the additional `options`.
     pub(crate) fn start_on(hosts: Hosts, options: Vec<String>) -> Result<Self> {
         Self::new(Program::Etcd, hosts, options)?.started()
+    }
+
+    /// Starts etcd with short timeouts.
+    pub(crate) fn start_tuned() -> Result<Self> {
+        Self::start_on(Hosts::default(), TUNED.map(str::to_owned).to_vec())
+    }
+
+    pub(crate) fn is_tuned(&self) -> bool {
+        self.options == TUNED
     }
 
     /// Reserves the ports and the directory, but starts no process.

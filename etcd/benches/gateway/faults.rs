@@ -5,30 +5,36 @@
 //!
 //! The longest call is not the length of the election. etcd loses the puts that a follower has
 //! forwarded to the dead leader, and their callers wait until [`DEADLINE`] although a new leader
-//! exists earlier.
+//! exists earlier. So a second client keeps starting puts without waiting for responses, which
+//! shows for how long the system acknowledges no write.
 //!
 //! Two threads watch for stalls of the machine and of its disk. A trial of kvstore with a slow call
 //! prints what they have noticed during that call.
 
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kvstore_testkit::bench_report::{millis, quantile};
 use kvstore_testkit::stalls::StallWatch;
 use rustix::process::{Signal, kill_process};
 
 use super::Plan;
-use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
+use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE, SAMPLE_INTERVAL};
 use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
-use crate::etcd::Program;
+use crate::etcd::{Etcd, Program};
 use crate::table::Row;
 
 /// How long the load runs before a fault, and at least how long it runs afterwards.
 const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(50)];
-/// A frozen leader continues after this time, or earlier if all callers have recovered. Without the
-/// limit, etcd's client would keep sending every third call to it.
+/// The same for a freeze. A restarted node replaces a frozen leader early only once it has timed
+/// the heartbeats for 500 ms.
+const FREEZE_MARGINS: [Duration; 2] = [Duration::from_millis(700), MARGINS[1]];
+/// A write can still be acknowledged this long after a fault, before the outage begins.
+const LAST_WRITE: Duration = Duration::from_millis(10);
+/// A frozen leader continues after this time, unless all callers have recovered. Without the limit,
+/// etcd's client would keep sending every third call to it.
 const LONGEST_FREEZE: Duration = Duration::from_secs(3);
 /// A longer call during the kill of a leader is reported with its circumstances.
 const SLOW_CALL: Duration = Duration::from_millis(100);
@@ -64,7 +70,7 @@ impl Trial {
         let process = servers.processes()?[victim];
         let mut fault_time = SystemTime::now();
         let calls = thread::scope(|scope| {
-            // Dropping the senders, once the load has ended, ends the freeze.
+            // Dropping the senders, once the load has ended, ends their threads.
             let mut freezes = Vec::new();
             client.trace(&servers.endpoints(), &mut || {
                 // The two sleeps set how long the load runs before and after the fault.
@@ -75,9 +81,10 @@ impl Trial {
                     let (freeze, ended) = mpsc::channel::<()>();
                     freezes.push(freeze);
                     scope.spawn(move || {
-                        let _ = ended.recv_timeout(LONGEST_FREEZE);
-                        kill_process(process, Signal::CONT)
-                            .expect("a child exists until it is waited for");
+                        if ended.recv_timeout(LONGEST_FREEZE) == Err(RecvTimeoutError::Timeout) {
+                            kill_process(process, Signal::CONT)
+                                .expect("a child exists until it is waited for");
+                        }
                     });
                 } else {
                     kill_process(process, Signal::KILL)?;
@@ -86,10 +93,41 @@ impl Trial {
                 Ok(())
             })
         })?;
-        if fault != Fault::LeaderFreeze {
-            servers.revive(victim)?;
+        // Replace a frozen leader. If it continued soon, kvstore's followers would take the freeze
+        // for a false alarm, and leave the later trials to their election timers.
+        if fault == Fault::LeaderFreeze {
+            kill_process(process, Signal::KILL)?;
         }
+        servers.revive(victim)?;
         Ok(Self { fault_time, calls })
+    }
+
+    /// Runs a trial beside a [sampling](GoClient::sample) client. Also returns for how many
+    /// milliseconds the fault kept both clients from getting any write acknowledged.
+    fn run_sampled(
+        client: &GoClient,
+        servers: &mut dyn Servers,
+        fault: Fault,
+    ) -> Result<(Self, f64)> {
+        let margins = if fault == Fault::LeaderFreeze { FREEZE_MARGINS } else { MARGINS };
+        servers.leader()?;
+        let endpoints = servers.endpoints();
+        let mut trial = None;
+        let samples = client.sample(&endpoints, &mut || {
+            trial = Some(Self::run(client, &mut *servers, fault, margins)?);
+            Ok(())
+        })?;
+        let trial = trial.context("the sampling client has not started")?;
+        let succeeded = trial.calls.iter().chain(&samples).filter(|call| !call.is_failed);
+        let mut ends = Vec::from_iter(succeeded.map(|call| call.began + call.latency));
+        ends.sort_unstable();
+        let outage = ends
+            .windows(2)
+            .filter(|gap| gap[0] < trial.fault_time + LAST_WRITE && gap[1] > trial.fault_time)
+            .filter_map(|gap| gap[1].duration_since(gap[0]).ok())
+            .max()
+            .context("no write succeeded both before and after the fault")?;
+        Ok((trial, millis(outage)))
     }
 
     pub(super) fn failed_calls(&self) -> usize {
@@ -132,24 +170,28 @@ pub(super) fn load_description() -> String {
 /// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among
 /// kvstore's.
 pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
-    println!("  {}", load_description());
+    println!("  {}; another client starts a put every {SAMPLE_INTERVAL:?}", load_description());
     let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
         Fault::LeaderKill => {
             (plan.start_all_sides()?, [plan.options.kills.into(), plan.options.etcd_kills.into()])
         }
-        Fault::LeaderFreeze => (plan.start_all_sides()?, [10, 1]),
+        Fault::LeaderFreeze => (plan.start_all_sides()?, [10, 5]),
         Fault::GatewayKill => (vec![Box::new(Kvstore::start(2)?)], [10, 0]),
     };
+    if fault != Fault::GatewayKill && plan.etcd_version.is_some() {
+        sides.push(Box::new(Etcd::start_tuned()?));
+    }
     let [rounds, etcd_count] = plan.size(counts, [2, 1]);
     let mut trials: Vec<Vec<Trial>> = sides.iter().map(|_| Vec::new()).collect();
+    let mut outages: Vec<Vec<f64>> = vec![Vec::new(); sides.len()];
     let mut stalls = [StallWatch::start(), StallWatch::syncing(tempfile::tempfile()?)];
     for round in 1..=rounds {
-        for (servers, trials) in sides.iter_mut().zip(&mut trials) {
-            let is_etcd = servers.name() == Program::Etcd.name();
+        for ((servers, trials), outages) in sides.iter_mut().zip(&mut trials).zip(&mut outages) {
+            let is_etcd = servers.name().starts_with(Program::Etcd.name());
             if is_etcd && trials.len() >= round * etcd_count / rounds {
                 continue;
             }
-            let trial = Trial::run(&plan.client, servers.as_mut(), fault, MARGINS)?;
+            let (trial, outage) = Trial::run_sampled(&plan.client, servers.as_mut(), fault)?;
             if fault == Fault::LeaderKill
                 && !is_etcd
                 && let Some(explanation) = trial.explain_slow_call(&mut stalls)
@@ -157,14 +199,16 @@ pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
                 println!("  trial {round}, {}: {explanation}", servers.name());
             }
             trials.push(trial);
+            outages.push(outage);
         }
         if round % TRIALS_PER_LINE == 0 {
             println!("  {round} of {rounds} trials");
         }
     }
     let mut rows = Vec::new();
-    for (servers, trials) in sides.iter().zip(&trials) {
+    for ((servers, trials), outages) in sides.iter().zip(&trials).zip(&outages) {
         rows.extend(summarise(servers.name(), trials));
+        rows.push(distribution(format!("{}: time without a write", servers.name()), outages));
     }
     // A failover fails no call while the gateway keeps running. The first side always has a
     // separate gateway.
@@ -179,8 +223,6 @@ pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
     let failed = trials.iter().map(Trial::failed_calls).sum::<usize>() as f64;
     let calls = trials.iter().map(|trial| trial.calls.len()).sum::<usize>();
     let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
-    let [p95, worst] = [0.95, 1.0].map(|share| quantile(&longest, share));
-    let rest = format!("ms in the median trial, {p95:.1} ms at p95, {worst:.1} ms in the worst");
     [
         Row::new(
             format!("{name}: trials"),
@@ -189,8 +231,15 @@ pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
             &format!("with {calls} calls in total"),
         ),
         Row::new(format!("{name}: failed calls"), failed / trials.len() as f64, 1, "per trial"),
-        Row::new(format!("{name}: longest call"), quantile(&longest, 0.5), 1, &rest),
+        distribution(format!("{name}: longest call"), &longest),
     ]
+}
+
+/// Returns the row for a time that each trial has measured, in milliseconds.
+fn distribution(what: String, times: &[f64]) -> Row {
+    let [median, p95, worst] = [0.5, 0.95, 1.0].map(|share| quantile(times, share));
+    let rest = format!("ms in the median trial, {p95:.1} ms at p95, {worst:.1} ms in the worst");
+    Row::new(what, median, 1, &rest)
 }
 
 /// Returns an error if any call failed in the `trials` of the system `name`.

@@ -21,6 +21,8 @@ pub(super) const CALLERS: usize = 16;
 pub(super) const PAUSE: Duration = Duration::from_millis(4);
 /// How long each of those callers waits for a response. This is the default of etcdctl.
 pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+/// The time between the starts of two puts in [`GoClient::sample`].
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The calls of a throughput measurement.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -131,6 +133,13 @@ impl GoClient {
             &format!("-op=put -count={CALLERS} -pause={PAUSE:?} -deadline={DEADLINE:?}"),
             meanwhile,
         )
+    }
+
+    /// Starts a put in each [`SAMPLE_INTERVAL`] during `meanwhile`, even if earlier ones have no
+    /// response. Returns the puts that have ended by then.
+    pub(super) fn sample(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
+        let words = format!("-op=put -overlap -pause={SAMPLE_INTERVAL:?} -deadline={DEADLINE:?}");
+        self.run(ports, &words, meanwhile)
     }
 
     /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them

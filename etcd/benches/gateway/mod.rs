@@ -12,6 +12,9 @@
 //! killed member therefore takes an endpoint with it, and a killed node does not. The part
 //! `gateway-kill` shows what losing an endpoint costs kvstore.
 //!
+//! The parts `leader-kill` and `leader-freeze` also measure etcd with `--heartbeat-interval 5
+//! --election-timeout 25`, as "etcd, tuned". All other systems have their default settings.
+//!
 //! With `--kv-etcd`, three members of `kv_etcd` replace the nodes and the gateway. They get the
 //! same flags as etcd's members, and the client treats both systems alike. The parts `throughput`,
 //! `leader-kill` and `leader-freeze` then also measure three more members behind a gateway.
@@ -46,7 +49,7 @@ enum Part {
     /// The throughput of callers with tokens in a cluster with 1,000 users, and without
     /// authentication
     Users,
-    /// Failed calls and the longest call when the leader is killed
+    /// Failed calls, the longest call and the time without a write when the leader is killed
     LeaderKill,
     /// The same when the leader is frozen
     LeaderFreeze,
@@ -99,7 +102,7 @@ struct Options {
     #[arg(long, value_name = "N", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     kills: u16,
-    /// How often etcd's leader is killed, up to --kills. Each kill takes seconds
+    /// How often the leaders of etcd and of tuned etcd are killed, up to --kills. Each kill takes seconds
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
     etcd_kills: u8,

@@ -18,7 +18,7 @@ pub(crate) const FIRST_GATEWAY: usize = NODES;
 /// The unit of CPU time in `/proc`, which Linux fixes at a hundredth of a second.
 const SECONDS_PER_TICK: f64 = 0.01;
 
-/// A running system with its default settings. Its processes are killed on drop.
+/// A running system. Its processes are killed on drop.
 pub(crate) trait Servers {
     fn name(&self) -> &'static str;
 
@@ -72,7 +72,7 @@ pub(crate) fn memory_mib(process: Pid, field: &str) -> Result<f64> {
 
 impl Servers for Etcd {
     fn name(&self) -> &'static str {
-        self.program.name()
+        if self.is_tuned() { "etcd, tuned" } else { self.program.name() }
     }
 
     fn endpoints(&self) -> Vec<u16> {

@@ -37,6 +37,7 @@ var (
 	keys       = flag.Int("keys", 1, "the number of keys from which puts and gets choose")
 	valueBytes = flag.Int("value-bytes", 0, "the size of each value")
 	pause      = flag.Duration("pause", 0, "how long a caller waits between its calls")
+	overlaps   = flag.Bool("overlap", false, "whether a caller starts a call after each pause, without waiting for the last")
 	deadline   = flag.Duration("deadline", timeout, "how long a caller waits for a response")
 )
 
@@ -103,7 +104,11 @@ func sendCalls(value string) {
 	stop, results := make(chan struct{}), make(chan []call)
 	for caller, client := range clients {
 		send := newSender(client, caller, value)
-		go func() { results <- repeat(send, stop) }()
+		if *overlaps {
+			go func() { results <- overlap(send, stop) }()
+		} else {
+			go func() { results <- repeat(send, stop) }()
+		}
 	}
 	waitForEndOfInput()
 	close(stop)
@@ -130,15 +135,35 @@ func repeat(send func(context.Context) error, stop <-chan struct{}) (calls []cal
 			isStopped = true
 		default:
 		}
-		began := time.Now()
-		ctx, cancel := context.WithTimeout(context.Background(), *deadline)
-		err := send(ctx)
-		cancel()
-		calls = append(calls, call{began, time.Since(began), err != nil})
-		if isStopped && err == nil {
+		last := timeCall(send)
+		calls = append(calls, last)
+		if isStopped && !last.isFailed {
 			return calls
 		}
 	}
+}
+
+// overlap starts a call after each pause, and returns those that have ended when stop is closed.
+func overlap(send func(context.Context) error, stop <-chan struct{}) (calls []call) {
+	ticks, ended := time.Tick(*pause), make(chan call)
+	for {
+		select {
+		case <-ticks:
+			go func() { ended <- timeCall(send) }()
+		case last := <-ended:
+			calls = append(calls, last)
+		case <-stop:
+			return calls
+		}
+	}
+}
+
+func timeCall(send func(context.Context) error) call {
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(context.Background(), *deadline)
+	defer cancel()
+	err := send(ctx)
+	return call{began, time.Since(began), err != nil}
 }
 
 // newSender returns a function that makes one call. That function exits the program if a result is wrong.
