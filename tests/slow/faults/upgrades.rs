@@ -25,13 +25,16 @@ use kvstore_protocol::client::{
     Write,
 };
 use kvstore_protocol::hello::ClientHello;
-use kvstore_testkit::setup::{CALM, answered_by, eventually, kv, prepared_with, program, run};
+use kvstore_testkit::setup::{
+    CALM, answered_by, client_of, eventually, kv, prepared_with, program, run, stop,
+};
 use kvstore_wire::frame::{self, FrameKind};
 use kvstore_wire::layout::{put, to_bytes};
 use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rustix::process::Signal;
 
 use crate::deaths::leave;
+use crate::pauses::MEASURING_MS;
 use crate::scenario::{Scenario, ScenarioConfig};
 
 /// Makes a node compact its log early, so that a member that was down needs a snapshot.
@@ -143,6 +146,38 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> 
             }
         }
         check_no_quarantine(&mut scenario.cluster, since)
+    })
+}
+
+/// Followers of this build probe a leader of the previous release. They also prompt a follower of
+/// that release to probe, which it does not understand.
+#[test]
+fn mixed_cluster_replaces_a_frozen_leader_of_each_release_and_reads_on_followers() -> Result<()> {
+    let write_and_read = |cluster: &Cluster, followers: [usize; 2], value: &str| -> Result<()> {
+        client_of(cluster, &followers, TIMEOUT)?.put("mixed", value)?;
+        for node in followers {
+            let read = answered_by(cluster, node, "--json get mixed")?;
+            ensure!(read["value"] == value, "node {} has not read {value}: {read}", node + 1);
+        }
+        Ok(())
+    };
+    let config = ScenarioConfig::new("mixed-leader-stopped");
+    ScenarioConfig { program: previous_release, ..config }.play(|scenario| {
+        for node in 0..2 {
+            change_program(scenario, node, &program())?;
+        }
+        for (leader, followers) in [(2, [0, 1]), (0, [1, 2])] {
+            transfer_to(&scenario.cluster, leader)?;
+            write_and_read(&scenario.cluster, followers, &format!("before-{leader}"))?;
+            scenario.pause(MEASURING_MS);
+            scenario.note(&format!("SIGSTOP to node {}", leader + 1));
+            stop(&scenario.cluster, leader)?;
+            write_and_read(&scenario.cluster, followers, &format!("after-{leader}"))?;
+            scenario.note(&format!("SIGCONT to node {}", leader + 1));
+            scenario.cluster.signal(leader, Signal::CONT)?;
+            scenario.wait_until_follows(leader)?;
+        }
+        Ok(())
     })
 }
 

@@ -41,6 +41,8 @@ pub(crate) struct FreeBytes {
     pub(crate) memory_bytes: Cell<u64>,
     /// Whether that node resumes its leadership after a restart.
     pub(crate) resumes_leadership: Cell<bool>,
+    /// Whether that node replaces a frozen leader early while a caller waits.
+    pub(crate) detects_on_demand: Cell<bool>,
     /// The cluster versions that this node supports.
     pub(crate) versions: Cell<VersionRange>,
     /// That node's heartbeat interval and election timeouts.
@@ -58,6 +60,7 @@ impl Default for FreeBytes {
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             resumes_leadership: Cell::new(false),
+            detects_on_demand: Cell::new(false),
             versions: Cell::new(VersionRange::SUPPORTED),
             timing: Cell::default(),
             users: RefCell::default(),

@@ -38,6 +38,7 @@ mod catching_up;
 #[cfg(target_os = "linux")]
 mod comparing;
 mod confined;
+mod frozen_leader;
 mod full_disk;
 mod leadership_transfer;
 mod leases;
@@ -169,11 +170,19 @@ fn open_with(
     let max_data_bytes = free.max_data_bytes.get();
     let memory_bytes = free.memory_bytes.get();
     let resumes_leadership = free.resumes_leadership.get();
+    let detects_on_demand = free.detects_on_demand.get();
     let users = free.users.borrow().clone();
     let versions = free.versions.get();
     let Timing { heartbeat, election_min, election_max } = free.timing.get();
     let default = Config::new(Member::default(), node as u64 + 1);
-    let raft = Config { heartbeat, election_min, election_max, resumes_leadership, ..default };
+    let raft = Config {
+        heartbeat,
+        election_min,
+        election_max,
+        resumes_leadership,
+        detects_on_demand,
+        ..default
+    };
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
