@@ -64,9 +64,7 @@ fn main() -> Result<()> {
     table.print();
     if let (Some(put), Some(floor)) = (table.median(cluster::PUT), table.median(cluster::FLOOR)) {
         let ratio = put.div_duration_f64(floor);
-        println!(
-            "\nThe median put takes {ratio:.1} times its floor of syncs and round trips."
-        );
+        println!("\nThe median put takes {ratio:.1} times its floor of syncs and round trips.");
     }
     Ok(())
 }

@@ -167,9 +167,8 @@ impl Follower {
         }
     }
 
-    pub(super) fn on_still_leading(&mut self, core: &mut Core, now: Instant, from: Member) {
+    pub(super) fn on_still_leading(&mut self, from: Member) {
         if self.leader == Some(from) {
-            core.suspicion.on_sign_of_life(now);
             self.timer.on_still_leading();
         }
     }
@@ -229,9 +228,8 @@ impl Follower {
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
     /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
-        if let Some(leader) = self.leader.take() {
-            core.suspicion.on_leader_lost(leader);
-        }
+        self.leader = None;
+        core.suspicion.forget_leader();
         self.timer.forget_leader();
         self.undecided_until = None;
         self.transfer_round = None;

@@ -37,7 +37,7 @@
 //! |---|---|
 //! | change the members | [`Raft::change_configuration`], guided by [`Status::progress_of`] |
 //! | change the leader | [`Raft::transfer_leadership`], [`Raft::resign`] |
-//! | replace a frozen leader early | [`Raft::set_waiting`] |
+//! | replace a frozen leader early | [`Raft::set_waiting`], [`Raft::on_alive`] |
 //! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
 //! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_drained`], [`Raft::on_still_leading`], [`Raft::on_stalled`] |
 //! | repair a wrong state machine | [`Raft::set_quarantined`] |

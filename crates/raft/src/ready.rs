@@ -164,6 +164,13 @@ pub enum RaftEvent {
         /// The reason that this node stepped down.
         cause: StepDown,
     },
+    /// A leader that this node gave up on before the election timeout has turned out to be alive.
+    FalseAlarm {
+        /// The node that was the leader.
+        leader: Member,
+        /// How long it left a probe without a response.
+        silence: Duration,
+    },
     /// A peer violated the protocol, and its message was dropped.
     ProtocolViolation {
         /// The peer that sent the message.

@@ -90,13 +90,6 @@ impl<'a> Status<'a> {
         self.core.timeouts.recurring()
     }
 
-    /// Returns how long this follower's leader may leave a probe without a response, or `None` if
-    /// only the election timer would replace that leader.
-    pub fn probe_timeout(self) -> Option<Duration> {
-        let Role::Follower(follower) = self.role else { return None };
-        self.core.wait_for(follower.leader()?)
-    }
-
     /// Returns how long this node takes to store its term, vote and entries.
     pub fn write_latency(self) -> WriteLatency {
         self.core.latency

@@ -128,9 +128,9 @@ impl Raft {
     /// [`Self::step`], such as the result of a relayed request. On a slow link, a heartbeat can be
     /// queued behind thousands of them, and a read can end between any two. So the bytes that
     /// follow such a message count as contact, even after [`Self::on_drained`].
-    pub fn on_still_leading(&mut self, now: Instant, from: Member) {
+    pub fn on_still_leading(&mut self, from: Member) {
         if let Role::Follower(follower) = &mut self.role {
-            follower.on_still_leading(&mut self.core, now, from);
+            follower.on_still_leading(from);
         }
     }
 

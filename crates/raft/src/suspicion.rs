@@ -15,17 +15,18 @@
 //!
 //! # The wait
 //!
-//! The wait is a multiple of the longest recent delay of the leader's heartbeats and of its
-//! responses to probes. The latter include the round trip, which a probe measures every few seconds
-//! even if no caller waits. A *false alarm* is a leader that was presumed dead, but responded before
-//! the election timer would have replaced it. Each voter that supported the election sees that
-//! response, and lengthens its wait for at least [`FALSE_ALARM_MEMORY`].
+//! The wait is a multiple of the round trip, and of the longest recent delay of the leader's
+//! heartbeats and of its responses to probes. It also grows with this node's syncs, of which an
+//! election needs several. A *false alarm* is a leader that was presumed dead, but responded before
+//! the election timer would have replaced it. Each voter that gave up on it sees that response, and
+//! lengthens its wait for at least [`FALSE_ALARM_MEMORY`]. Any later majority includes such a voter.
 //!
 //! A wait of more than half the election timeout would gain little, so only the timer then detects
 //! a failure. Two false alarms in a row always lead there.
 
 use super::core::Core;
 use super::node::Raft;
+use super::ready::RaftEvent;
 use kvstore_core::recent_max::RecentMax;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;
@@ -33,7 +34,7 @@ use kvstore_wire::entry::Member;
 
 /// The shortest wait. A healthy leader's loop can wait 5 ms for its disk.
 const MIN_WAIT: Duration = Duration::from_millis(7);
-/// The wait is at least this many times the longest recent delay.
+/// The wait is at least this many times the round trip, a sync, and the longest recent delay.
 const DELAY_FACTOR: u32 = 3;
 /// The wait is at least this many times the silence that caused a false alarm.
 const FALSE_ALARM_FACTOR: u32 = 4;
@@ -41,9 +42,9 @@ const FALSE_ALARM_FACTOR: u32 = 4;
 const DELAY_MEMORY: Duration = Duration::from_secs(5);
 /// How long a false alarm is remembered at least.
 const FALSE_ALARM_MEMORY: Duration = Duration::from_mins(30);
-/// The time between two measurements of the round trip. It is shorter than [`DELAY_MEMORY`], so
-/// that the recent delays always include one.
-const MEASURING_PERIOD: Duration = Duration::from_secs(4);
+/// The time between two measurements of the round trip. It is long, because the leader sends its
+/// commits separately for a second after each ReadIndex request.
+const MEASURING_PERIOD: Duration = Duration::from_secs(30);
 /// How long a process times the heartbeats before it judges any leader by them.
 const WARM_UP: Duration = Duration::from_millis(500);
 
@@ -67,6 +68,14 @@ struct Probe {
     sent_at: Instant,
 }
 
+/// The response time of a leader, as one probe has measured it.
+#[derive(Clone, Copy, Debug)]
+struct RoundTrip {
+    term: Term,
+    length: Duration,
+    measured_at: Instant,
+}
+
 /// What a node has measured of its leaders, and whether it suspects the current one.
 #[derive(Debug)]
 pub(super) struct Suspicion {
@@ -77,7 +86,7 @@ pub(super) struct Suspicion {
     heard_at: Instant,
     /// When this node probed the leader for a caller, if it has heard nothing since.
     since: Option<Instant>,
-    /// The last leader that this node left under suspicion, and when that suspicion began.
+    /// The last leader that this node gave up on because of a probe, and when it sent that probe.
     abandoned: Option<(Member, Instant)>,
     delays: RecentMax,
     false_alarms: RecentMax,
@@ -87,8 +96,8 @@ pub(super) struct Suspicion {
     warm_at: Option<Instant>,
     /// The oldest probe that has no response yet.
     probe: Option<Probe>,
-    /// The term whose leader has last responded to a probe in time, and when it did.
-    measured: Option<(Term, Instant)>,
+    /// This is `None` while the leader's responses to probes are overdue.
+    round_trip: Option<RoundTrip>,
 }
 
 impl Default for Suspicion {
@@ -104,7 +113,7 @@ impl Default for Suspicion {
             heartbeat_at: None,
             warm_at: None,
             probe: None,
-            measured: None,
+            round_trip: None,
         }
     }
 }
@@ -113,6 +122,15 @@ impl Raft {
     /// Reports whether callers wait for the leader. Call this before taking a turn's messages.
     pub fn set_waiting(&mut self, waiting: Waiting) {
         self.core.suspicion.waiting = waiting;
+        self.core.suspicion.since.take_if(|_| waiting == Waiting::BehindLargeRequest);
+    }
+
+    /// Reports a message of any kind from `from`. One from the leader ends any suspicion, even if it
+    /// is not passed to [`Self::step`].
+    pub fn on_alive(&mut self, now: Instant, from: Member) {
+        if self.leader() == Some(from) {
+            self.core.suspicion.on_sign_of_life(now);
+        }
     }
 }
 
@@ -121,11 +139,11 @@ impl Core {
     /// Returns how long `leader` may leave a probe without a response, or `None` if only the
     /// election timer may replace it.
     pub(super) fn wait_for(&self, leader: Member) -> Option<Duration> {
-        let Suspicion { waiting, delays, false_alarms, measured, .. } = &self.suspicion;
-        let wait =
-            MIN_WAIT.max(delays.get() * DELAY_FACTOR).max(false_alarms.get() * FALSE_ALARM_FACTOR);
-        let is_useful = measured.is_some_and(|(term, _)| term == self.term())
-            && *waiting != Waiting::BehindLargeRequest
+        let Suspicion { waiting, delays, false_alarms, round_trip, .. } = &self.suspicion;
+        let round_trip = round_trip.filter(|round_trip| round_trip.term == self.term())?;
+        let delay = round_trip.length.max(self.latency.typical()).max(delays.get());
+        let wait = MIN_WAIT.max(delay * DELAY_FACTOR).max(false_alarms.get() * FALSE_ALARM_FACTOR);
+        let is_useful = *waiting != Waiting::BehindLargeRequest
             && wait <= self.config.election_min / 2
             && self.timeouts.recurring().is_none()
             && self.links.contains_key(&leader)
@@ -167,7 +185,11 @@ impl Core {
             self.suspicion.on_sign_of_life(now);
             return false;
         }
-        now >= ends_at
+        let is_silent = now >= ends_at;
+        if is_silent {
+            self.suspicion.abandoned = self.suspicion.since.map(|since| (leader, since));
+        }
+        is_silent
     }
 
     /// Times a round of heartbeats, and returns whether to measure the round trip now.
@@ -178,27 +200,36 @@ impl Core {
         if let Some(previous) = self.suspicion.heartbeat_at.replace(now) {
             self.record_delay(now, now.since(previous + self.config.heartbeat));
         }
-        // A new leader responds to a probe only once an entry of its term is committed.
-        let is_serving = self.log.term_at(self.log.committed()) == Some(self.term());
-        let (term, timeout, suspicion) =
-            (self.term(), self.config.election_max, &mut self.suspicion);
+        let (timeout, suspicion) = (self.config.election_max, &mut self.suspicion);
         // Only a sample lets old false alarms expire.
         suspicion.false_alarms.record(now, Duration::ZERO);
         if suspicion.probe.take_if(|probe| now.since(probe.sent_at) > timeout).is_some() {
-            suspicion.measured = None;
+            suspicion.round_trip = None;
         }
-        let is_current = |(measured, at)| measured == term && now < at + MEASURING_PERIOD;
         now >= *suspicion.warm_at.get_or_insert(now + WARM_UP)
-            && is_serving
             && suspicion.probe.is_none()
-            && !suspicion.measured.is_some_and(is_current)
+            && self.needs_round_trip(now)
+            // A new leader responds to a probe only once an entry of its term is committed.
+            && self.log.term_at(self.log.committed()) == Some(self.term())
+    }
+
+    fn needs_round_trip(&self, now: Instant) -> bool {
+        self.suspicion.round_trip.is_none_or(|RoundTrip { term, measured_at, .. }| {
+            term != self.term() || now >= measured_at + MEASURING_PERIOD
+        })
     }
 
     /// Times the leader's response to the ReadIndex request with this number.
     pub(super) fn time_response(&mut self, now: Instant, request: u64) {
-        if let Some(probe) = self.suspicion.probe.take_if(|probe| probe.request <= request) {
-            let is_timely = self.record_delay(now, now.since(probe.sent_at));
-            self.suspicion.measured = is_timely.then_some((self.term(), now));
+        let Some(probe) = self.suspicion.probe.take_if(|probe| probe.request <= request) else {
+            return;
+        };
+        let length = now.since(probe.sent_at);
+        if !self.record_delay(now, length) {
+            self.suspicion.round_trip = None;
+        } else if self.needs_round_trip(now) {
+            self.suspicion.round_trip =
+                Some(RoundTrip { term: self.term(), length, measured_at: now });
         }
     }
 
@@ -209,6 +240,7 @@ impl Core {
             && now.since(since) <= self.config.election_max
         {
             self.suspicion.false_alarms.record(now, now.since(since));
+            self.events.push(RaftEvent::FalseAlarm { leader: from, silence: now.since(since) });
         }
     }
 
@@ -247,9 +279,9 @@ impl Suspicion {
         self.probe.get_or_insert(Probe { request, sent_at: now });
     }
 
-    /// Discards the state that concerns `leader`, but remembers whether it was under suspicion.
-    pub(super) fn on_leader_lost(&mut self, leader: Member) {
-        self.abandoned = self.since.take().map(|since| (leader, since)).or(self.abandoned);
+    /// Discards the state that concerns the previous leader.
+    pub(super) fn forget_leader(&mut self) {
+        self.since = None;
         self.is_prompted = false;
         self.heartbeat_at = None;
         self.probe = None;

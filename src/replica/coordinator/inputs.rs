@@ -30,6 +30,7 @@ impl Replica {
 
     /// Handles a message from the member `from`.
     pub fn on_message(&mut self, now: Instant, from: Member, message: PeerMessage) {
+        self.raft.on_alive(now, from);
         match message {
             PeerMessage::LineageReport(report) => {
                 let names = &self.membership.members.names;
@@ -64,7 +65,7 @@ impl Replica {
                 // Only a successful response shows that the sender still leads. A former leader has
                 // only a few results left to send, but it can keep rejecting requests indefinitely.
                 if !matches!(relayed.response.body, ResponseBody::Error(_)) {
-                    self.raft.on_still_leading(now, from);
+                    self.raft.on_still_leading(from);
                 }
                 // Tell Raft how far the leader has applied, so that the client can read its write
                 // on this node without a further round trip.
@@ -85,7 +86,7 @@ impl Replica {
             // Drop entries while a snapshot is being loaded, because the log must not get ahead of
             // it. The leader sends them again.
             PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {
-                self.raft.on_still_leading(now, from)
+                self.raft.on_still_leading(from)
             }
             PeerMessage::Raft(message) => {
                 if let Message::AppendEntries(append) = &message {

@@ -189,6 +189,12 @@ impl EventLog {
                          cause=\"{cause}\"{name}"
                     );
                 }
+                RaftEvent::FalseAlarm { leader, silence } => log::info!(
+                    "node {} seemed frozen, but responded after {} ms; for the next 30 to 60 \
+                     minutes, this node waits longer for an unresponsive leader",
+                    names.label(leader.id),
+                    silence.as_millis()
+                ),
                 // Rate-limit the log line, because a faulty peer may violate the protocol in every
                 // message.
                 RaftEvent::ProtocolViolation { .. } if !self.violation_lines.take(now) => {}

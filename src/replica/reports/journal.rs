@@ -281,7 +281,9 @@ impl Recorder {
                 let cause = self.step_down_cause(now, from, cause, raft);
                 self.add_vacancy(now, Leadership { leader: local.id, term: from }, cause);
             }
-            RaftEvent::ElectionStarted { .. } | RaftEvent::ProtocolViolation { .. } => {}
+            RaftEvent::ElectionStarted { .. }
+            | RaftEvent::FalseAlarm { .. }
+            | RaftEvent::ProtocolViolation { .. } => {}
         }
     }
 

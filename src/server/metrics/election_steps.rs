@@ -146,7 +146,7 @@ impl ElectionSteps {
             }
             RaftEvent::NewLeader { leader, term } => (now, StepKind::NewLeader, leader.id, term),
             RaftEvent::SteppingDown { to, .. } => (now, StepKind::SteppingDown, local, to),
-            RaftEvent::ProtocolViolation { .. } => return,
+            RaftEvent::FalseAlarm { .. } | RaftEvent::ProtocolViolation { .. } => return,
         };
         self.note(at, what, Some(member), term);
     }

@@ -198,6 +198,7 @@ pub(super) fn event(event: &RaftEvent) -> String {
         }
         RaftEvent::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
         RaftEvent::SteppingDown { from, to, .. } => format!("stepping down, term {from} -> {to}"),
+        RaftEvent::FalseAlarm { leader, .. } => format!("false alarm about n{leader}"),
         RaftEvent::ProtocolViolation { from, what } => {
             format!("protocol violation by n{from}: {what}")
         }

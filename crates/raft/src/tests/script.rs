@@ -369,7 +369,7 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
         }
         "still-leading" => {
             let peer = member(words.id(1));
-            cluster.call(words.id(0), |raft, now| raft.on_still_leading(now, peer));
+            cluster.call(words.id(0), |raft, _| raft.on_still_leading(peer));
         }
         "begin-reads" => _ = cluster.begin_reads(words.id(0)),
         "finish-reads" => cluster.finish_reads(words.id(0)),

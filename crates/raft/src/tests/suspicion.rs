@@ -1,7 +1,7 @@
 //! Tests detection on demand: which silences start an early election, and which do not.
 
 use super::cluster::{Cluster, member};
-use crate::Waiting;
+use crate::{RaftEvent, Waiting};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
 use kvstore_wire::raft::Message;
@@ -28,7 +28,7 @@ fn led_for(voters: u64, age: Duration) -> Cluster {
 
 /// Returns a cluster of `voters` whose followers have measured their leader.
 fn measured(voters: u64) -> Cluster {
- led_for(voters, millis(600))
+    led_for(voters, millis(600))
 }
 
 fn set_waiting(cluster: &mut Cluster, nodes: &[NodeId], waiting: Waiting) {
@@ -184,7 +184,7 @@ fn leader_that_has_not_been_measured_gets_the_whole_timeout() {
 #[test]
 fn late_heartbeat_lengthens_the_wait_for_a_few_seconds() {
     let mut cluster = measured(3);
-    let wait = |cluster: &Cluster| cluster.raft(FIRST).status().probe_timeout();
+    let wait = |cluster: &Cluster| cluster.raft(FIRST).core.wait_for(member(LEADER));
     assert_eq!(wait(&cluster), Some(millis(7)));
     let late = cluster.raft(LEADER).next_deadline().since(cluster.now) + millis(10);
     pause_leader(&mut cluster, late, millis(4_000));
@@ -222,7 +222,7 @@ fn false_alarm_lasts_for_half_an_hour_but_a_real_freeze_does_not() {
         assert_eq!(cluster.leader(), Some(FIRST));
         cluster
     };
-    let wait = |cluster: &Cluster| cluster.raft(SECOND).status().probe_timeout();
+    let wait = |cluster: &Cluster| cluster.raft(SECOND).core.wait_for(member(FIRST));
     assert_eq!(wait(&after_pause(300)), Some(millis(7)));
     let mut cluster = after_pause(60);
     let waits = [29, 2, 31].map(|minutes| {
@@ -236,4 +236,17 @@ fn false_alarm_lasts_for_half_an_hour_but_a_real_freeze_does_not() {
         wait(&cluster)
     });
     assert_eq!(waits, [None, None, Some(millis(7))]);
+}
+
+#[test]
+fn leader_that_rejects_a_probe_has_caused_no_false_alarm() {
+    let mut cluster = measured(3);
+    cluster.stopped.insert(LEADER);
+    set_waiting(&mut cluster, &[FIRST, SECOND], REPORTED);
+    cluster.elapse(millis(5));
+    cluster.stopped.remove(&LEADER);
+    cluster.transfer(LEADER, FIRST).expect("the leader is linked to its follower");
+    cluster.elapse(millis(200));
+    assert_eq!(cluster.leader(), Some(FIRST));
+    assert!(!cluster.events.iter().any(|(_, event)| matches!(event, RaftEvent::FalseAlarm { .. })));
 }

@@ -5,7 +5,9 @@ use kvstore_core::types::account::Caller;
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::users::Requester;
-use kvstore_protocol::client::{ExportStep, Operation, RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::client::{
+    ExportStep, Operation, RangeEnd, RequestBody, RequestError, ResponseBody,
+};
 
 use super::{
     CALM_HEDGE_DELAY, EXPORT_HEDGE_DELAY, GIVE_UP, MAX_HEDGE_DELAY, PARKED_HEDGE_DELAY,
@@ -44,6 +46,16 @@ impl Call {
     /// serve.
     pub(super) fn begins_export(&self) -> bool {
         matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
+    }
+
+    /// Returns whether this is a linearizable read of a single key, which is cheap to repeat.
+    pub(super) fn reads_one_key(&self) -> bool {
+        self.route() == Route::Any
+            && match self {
+                Call::Other(RequestBody::Get { .. }) => true,
+                Call::Other(RequestBody::Range { range, .. }) => range.keys.end == RangeEnd::Single,
+                _ => false,
+            }
     }
 
     /// Returns the node that holds the export which this call continues, or `None` for other calls.
@@ -110,8 +122,8 @@ pub(super) struct Pending {
     /// Whether a follower has confirmed that the leader, which this call reported as unresponsive,
     /// is alive.
     pub(super) has_living_leader: bool,
-    /// When the call next checks the leader with a small request (a probe), because sending its
-    /// large payload keeps it from being hedged.
+    /// When the call next checks the leader with a small request (a probe), because it is too
+    /// early to hedge the call itself.
     pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,

@@ -23,13 +23,14 @@
 //! a new id only if no attempt under the old one took effect or ever will.
 //!
 //! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to
-//! all other nodes ("fans out"). That delay is twice the longest recent latency of such requests,
-//! and at least a few milliseconds. `crates/client/src/core/known_nodes/hedge_delay.rs` has the rule.
+//! all other nodes ("fans out"). `crates/client/src/core/known_nodes/hedge_delay.rs` derives that
+//! delay from the recent latencies.
 //!
 //! | event | reaction |
 //! |---|---|
 //! | a redirect names a leader with a higher term | send to that leader immediately |
 //! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
+//! | the leader is slower than it has been recently | send it a request without payload (a probe), which is hedged within milliseconds |
 //! | the leader does not respond within the hedge delay | the same; a late response is still accepted |
 //! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
 //! | a read has no response within the hedge delay, or a follower holds a write for [`PARKED_HEDGE_DELAY`] | fan out |
@@ -265,8 +266,7 @@ pub struct Dispatcher {
     pub leases: Leases,
     login: Login,
     member_refresh: MemberRefresh,
-    /// The call that looks for a new leader while other calls cannot be hedged, because large
-    /// requests are still being sent.
+    /// The call that looks for a new leader while it is too early to hedge the other calls.
     leader_probe: Option<CallId>,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
@@ -299,7 +299,7 @@ pub struct Dispatcher {
     spare_pause: Duration,
     /// The latencies of the writes that the leader has served.
     writes: Latency,
-    /// The latencies of the requests that need no leader to serve them.
+    /// The latencies of the linearizable reads.
     reads: Latency,
     next_request: u64,
     rng: StdRng,

@@ -69,7 +69,7 @@ impl Cluster {
                 assert!(self.links.contains_key(&link), "sent over a link that is not up");
                 // The dispatcher checks whether an unresponsive leader is only busy. This one never
                 // says so.
-                if request.body == RequestBody::Status {
+                if matches!(request.body, RequestBody::Status | RequestBody::Members) {
                     return;
                 }
                 let RequestBody::Write(write) = request.body else { panic!("not a write") };

@@ -9,8 +9,8 @@ use rand::RngExt;
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{
-    Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN,
-    PROBING_CALLS, SPARE_PAUSE_MAX,
+    Action, CALM_HEDGE_DELAY, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId,
+    PAUSE_MAX, PAUSE_MIN, PROBING_CALLS, SPARE_PAUSE_MAX,
 };
 use crate::core::attempts::{Attempt, RetryDecision};
 use crate::core::error::{Error, WriteId};
@@ -56,7 +56,7 @@ impl Dispatcher {
         if let Some(step) = self.check_endpoints(pending, now) {
             return step;
         }
-        if pending.should_stop_retrying(now, || self.hedge_delay(Route::Leader)) {
+        if pending.should_stop_retrying(now, || self.known.hedge_delay(self.writes)) {
             return Step::Wait(Wake { at: pending.deadline, on_link_change: false });
         }
         match pending.pause_until {
@@ -259,7 +259,7 @@ impl Dispatcher {
         }
         let reported = if leads { None } else { self.leader_to_report(pending, now) };
         let is_relayed = reported.is_some_and(|leader| leader.relay);
-        let usual = self.hedge_delay(pending.route);
+        let usual = self.begin_hedge_delay(pending, leads, now);
         let hedge_delay = if is_relayed {
             pending.hedge_delay(true, usual).max(pending.hedge_delay(false, usual))
         } else {
@@ -310,9 +310,22 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the hedge delay of an ordinary request with this route.
-    fn hedge_delay(&self, route: Route) -> Duration {
-        self.known.hedge_delay(if route == Route::Leader { self.writes } else { self.reads })
+    /// Returns the hedge delay of an ordinary attempt of `pending` that is sent now. If that is longer
+    /// than the leader usually needs, schedules a leader probe.
+    fn begin_hedge_delay(&self, pending: &mut Pending, leads: bool, now: Instant) -> Duration {
+        let is_for_leader = pending.route == Route::Leader;
+        let delay = self.known.hedge_delay(if is_for_leader { self.writes } else { self.reads });
+        // A node that relays probes the leader itself, and there is no other node to try.
+        if delay >= CALM_HEDGE_DELAY || self.known.relies_on_relay {
+            return delay.max(CALM_HEDGE_DELAY);
+        }
+        if self.leader_probe == Some(pending.id) {
+            return delay / 2;
+        }
+        if is_for_leader && leads {
+            pending.probe_at = now + delay / 2;
+        }
+        if pending.asked.reads_one_key() { delay } else { CALM_HEDGE_DELAY }
     }
 
     /// Returns the leader that an attempt at a follower reports as unresponsive, if any.
@@ -402,9 +415,14 @@ impl Dispatcher {
                 attempt.overdue = true;
                 pending.fan_out = true;
                 // If the node has responded to a later request, the delay concerns only this call.
-                if is_behind && busy_until <= now {
+                let is_unresponsive = is_behind && busy_until <= now;
+                if is_unresponsive {
                     self.known.on_unresponsive(attempt.link, now);
-                } else if route == Route::Any {
+                }
+                // A brief delay must not move the reads to a remote node for seconds.
+                if attempt.hedge_delay >= CALM_HEDGE_DELAY
+                    && (is_unresponsive || route == Route::Any)
+                {
                     self.known.avoid(index, now);
                 }
             }

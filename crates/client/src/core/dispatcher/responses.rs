@@ -56,9 +56,11 @@ impl Dispatcher {
                     && (attempt.to_leader || relayed_to.is_some())
                 {
                     self.writes.record(now, now.since(attempt.sent_at));
-                } else if pending.route != Route::Leader && attempt.hedge_delay <= MAX_HEDGE_DELAY {
-                    // A longer delay marks a request that is slow by nature, such as a snapshot.
-                    self.reads.record(now, now.since(attempt.sent_at));
+                } else if pending.route == Route::Any && attempt.hedge_delay <= MAX_HEDGE_DELAY {
+                    // A longer delay marks a request that is slow by nature, such as an export. The
+                    // sample includes an overdue attempt, so that hedging lengthens the delay.
+                    let sent = pending.attempts.in_flight.iter().map(|other| other.sent_at);
+                    self.reads.record(now, now.since(sent.fold(attempt.sent_at, Instant::min)));
                 }
                 // Requests that go only to the caller's endpoints, such as a status request or
                 // stale read, succeed even during an outage. So they do not show that the cluster

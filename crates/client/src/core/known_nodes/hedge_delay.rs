@@ -8,8 +8,10 @@
 //! - the round trip to each connected node, up to [`CALM_HEDGE_DELAY`].
 //!
 //! A hedged request makes the followers probe the leader, so a short delay shortens the failover
-//! from a frozen leader. But extra attempts would slow a busy node further, and so cause even more
-//! extra attempts. Each slow response therefore lengthens the delay immediately.
+//! from a frozen leader. But only a read of one key is cheap to repeat. Any other request waits at
+//! least [`CALM_HEDGE_DELAY`], because extra attempts would slow a busy node further, and keep a
+//! write in doubt. If it is for the leader, the client instead sends a *leader probe* after half of
+//! the delay, and hedges that after the other half.
 
 use kvstore_core::recent_max::RecentMax;
 use kvstore_core::time::{Duration, Instant};
@@ -19,7 +21,8 @@ use super::KnownNodes;
 
 /// The shortest hedge delay. A healthy node's process can wait this long for a core.
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(4);
-/// The longest hedge delay that a single slow response causes. It is two thirds of the default
+/// The longest hedge delay that a single slow response causes, and the shortest one of a request that
+/// is costly to repeat. It is two thirds of the default
 /// election timeout, so that a request already waits on the followers when one of them wins.
 pub const CALM_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest hedge delay, however slow the responses have been.

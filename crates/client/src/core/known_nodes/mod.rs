@@ -433,7 +433,6 @@ impl KnownNodes {
     pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
         if let Some(index) = self.by_link(link) {
             self.nodes[index].demote(now, "no response");
-            self.avoid(index, now);
         }
     }
 
@@ -479,8 +478,7 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial reaches its hedge delay or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let hedge_at = |node: &KnownNode| Some(node.link.dialling_since()? + node.dial_hedge_delay);
-        let hedges = self.nodes.iter().filter_map(hedge_at);
+        let hedges = self.nodes.iter().map(KnownNode::dial_hedge_at);
         hedges.filter(|at| now < *at).fold(self.next_dial_timeout(), Instant::min)
     }
 
@@ -732,9 +730,17 @@ impl KnownNode {
         GIVE_UP.max(GIVE_UP / 2 + self.round_trip * 2)
     }
 
-    /// Returns when the pending dial began, if it has taken at least its hedge delay.
+    /// Returns when the pending dial becomes slow, or [`Instant::MAX`] if there is none. Each of its
+    /// round trips may take the hedge delay, as long as the whole dial is within the calm one.
+    fn dial_hedge_at(&self) -> Instant {
+        self.link.dialling_since().map_or(Instant::MAX, |since| {
+            (since.max(self.progress_at) + self.dial_hedge_delay).min(since + CALM_HEDGE_DELAY)
+        })
+    }
+
+    /// Returns when the pending dial began, if it is slow.
     fn slow_dial(&self, now: Instant) -> Option<Instant> {
-        self.link.dialling_since().filter(|since| *since + self.dial_hedge_delay <= now)
+        self.link.dialling_since().filter(|_| self.dial_hedge_at() <= now)
     }
 
     pub(super) fn is_demoted(&self, now: Instant) -> bool {

@@ -13,7 +13,8 @@ fn connected_to(node: usize, dial_ms: u64, election_timeout_ms: u32) -> Script {
     script
 }
 
-/// Returns the hedge delay of a put that follows puts with these latencies, in milliseconds.
+/// Returns after how many milliseconds a put is hedged, or starts a leader probe, if it follows puts
+/// with these latencies.
 fn delay_after(election_timeout_ms: u32, latencies_ms: &[u64]) -> u64 {
     let mut script = connected_to(A, 0, election_timeout_ms);
     for (revision, latency_ms) in (11..).zip(latencies_ms) {
@@ -28,18 +29,51 @@ fn delay_after(election_timeout_ms: u32, latencies_ms: &[u64]) -> u64 {
     until.parse::<u64>().expect("a time") - script.now.as_millis()
 }
 
-#[test]
-fn put_reaches_the_followers_soon_after_a_quick_leader_freezes() {
+/// Returns a dispatcher whose second put has just started a probe of a leader that used to be quick.
+fn with_probe() -> Script {
     let mut script = connected_to(A, 0, 150);
     script.pull();
     script.written(A, 11, false);
     script.done();
     script.put();
-    assert_eq!(script.pull(), "put a seq 2 ack 2, wait 4");
-    script.advance(4);
+    assert_eq!(script.pull(), "put a seq 2 ack 2, wait 2");
+    script.advance(2);
+    assert_eq!(script.pull(), "ask a, wait 4");
+    script
+}
+
+#[test]
+fn probe_reports_a_frozen_leader_long_before_the_put_is_repeated() {
+    let mut script = with_probe();
+    script.advance(2);
     assert_eq!(script.pull(), "dial b, dial c, wait 34");
     script.server_hello(B);
-    assert!(script.pull().starts_with("put b seq 2 ack 2 silent 1@5"));
+    script.pull();
+    let probe = script.sent[B].clone().expect("the follower got a request");
+    assert_eq!(probe.body, RequestBody::Members);
+    assert_eq!(probe.options.unresponsive_leader.map(|leader| leader.id), Some(NodeId(1)));
+}
+
+#[test]
+fn slow_commit_reaches_no_follower_early_if_the_leader_responds_to_the_probe() {
+    let mut script = with_probe();
+    script.rejected(A, RequestError::Unsupported("any response will do".into()));
+    assert_eq!(script.pull(), "wait 100");
+}
+
+#[test]
+fn read_of_one_key_is_hedged_by_the_same_rule() {
+    let mut script = Script { election_timeout_ms: 150, ..Script::new(&[A, B]) };
+    script.get(false);
+    script.pull();
+    script.server_hello(A);
+    assert_eq!(script.pull(), "ask a, wait 30");
+    script.respond(A, 10, ResponseBody::Value(None));
+    script.done();
+    script.get(false);
+    assert_eq!(script.pull(), "ask a, wait 4");
+    script.advance(4);
+    assert_eq!(script.pull(), "dial b, dial c, wait 34");
 }
 
 #[test]
@@ -51,16 +85,16 @@ fn new_client_hedges_its_dial_of_a_frozen_leader() {
 }
 
 #[test]
-fn hedge_delay_is_at_least_twice_the_round_trip() {
-    assert_eq!(connected_to(A, 25, 150).pull(), "put a seq 1 ack 1, wait 75");
+fn probe_waits_for_at_least_a_round_trip() {
+    assert_eq!(connected_to(A, 25, 150).pull(), "put a seq 1 ack 1, wait 50");
 }
 
 #[test]
-fn hedge_delay_is_twice_the_longest_recent_latency() {
-    assert_eq!(delay_after(150, &[]), 30);
-    assert_eq!(delay_after(150, &[1]), 4);
-    assert_eq!(delay_after(150, &[1, 18, 1, 1]), 36);
-    assert_eq!(delay_after(150, &[[18].as_slice(), &[2; 1_100]].concat()), 4);
+fn probe_waits_for_the_longest_recent_latency() {
+    assert_eq!(delay_after(150, &[]), 15);
+    assert_eq!(delay_after(150, &[1]), 2);
+    assert_eq!(delay_after(150, &[1, 18, 1, 1]), 18);
+    assert_eq!(delay_after(150, &[[18].as_slice(), &[2; 1_100]].concat()), 2);
 }
 
 #[test]
@@ -72,13 +106,13 @@ fn only_a_slow_average_raises_the_hedge_delay_above_100_ms() {
 #[test]
 fn raised_election_timeout_keeps_the_hedge_delay_at_100_ms() {
     for (reported_ms, delay_ms, accepted_ms) in [
-        (0, 4, None),
-        (1, 4, Some(1)),
-        (150, 4, Some(150)),
+        (0, 2, None),
+        (1, 2, Some(1)),
+        (150, 2, Some(150)),
         (151, 100, Some(151)),
         (60_000, 100, Some(60_000)),
-        (60_001, 4, None),
-        (u32::MAX, 4, None),
+        (60_001, 2, None),
+        (u32::MAX, 2, None),
     ] {
         assert_eq!(delay_after(reported_ms, &[1]), delay_ms);
         let dispatcher = connected_to(A, 0, reported_ms).dispatcher;
