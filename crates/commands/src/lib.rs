@@ -25,6 +25,7 @@ mod members;
 mod names;
 mod newcomer;
 mod output;
+mod password;
 mod settings;
 mod status;
 mod top;
@@ -39,6 +40,7 @@ use failure::Failure;
 use kvstore_cli::{ignore_broken_pipe, one_line, print_help};
 pub use lock::run_lock_helper;
 use output::Output;
+pub use password::ask_password;
 pub use settings::ClientSettings;
 
 /// The options of `kv_client` that take a list of addresses.

@@ -1,0 +1,43 @@
+//! Reads passwords from the terminal or from standard input, so that no argument shows them.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+
+use kvstore_client::Secret;
+use rustix::process::{Signal, kill_current_process_group};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex as Code, tcgetattr, tcsetattr,
+};
+
+/// The longest line that a terminal accepts, in bytes.
+const MAX_LINE_BYTES: usize = 4096;
+
+/// Reads a password without showing it. The standard input is left alone, because it may hold a
+/// value to store.
+///
+/// # Errors
+/// Fails if the process has no terminal.
+pub fn ask_password(prompt: &str) -> io::Result<Secret> {
+    let mut terminal = File::options().read(true).write(true).open("/dev/tty")?;
+    let usual = tcgetattr(&terminal)?;
+    let mut hidden = usual.clone();
+    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    // A signal would end this process while the echo is off. So Ctrl-C and Ctrl-\ only end the line,
+    // and their signals are sent once the terminal is restored.
+    let [interrupt, quit] = [Code::VINTR, Code::VQUIT].map(|code| usual.special_codes[code]);
+    hidden.special_codes[Code::VEOL] = interrupt;
+    hidden.special_codes[Code::VEOL2] = quit;
+    tcsetattr(&terminal, OptionalActions::Now, &hidden)?;
+    let mut line = [0; MAX_LINE_BYTES];
+    let length = write!(terminal, "{prompt}: ").and_then(|()| terminal.read(&mut line));
+    tcsetattr(&terminal, OptionalActions::Now, &usual)?;
+    writeln!(terminal)?;
+    let line = &line[..length?];
+    for (key, signal) in [(interrupt, Signal::INT), (quit, Signal::QUIT)] {
+        if line.ends_with(&[key]) {
+            kill_current_process_group(signal)?;
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+    }
+    Ok(Secret::new(line.trim_suffix(b"\n")))
+}
