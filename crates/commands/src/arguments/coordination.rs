@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use jiff::SignedDuration;
+use jiff::{Span, SpanRelativeTo};
 use kvstore_core::types::LeaseId;
 
 /// The options of `put` that attach the key to a lease.
@@ -147,11 +147,12 @@ pub(crate) struct ElectArguments {
 pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     // Reject a text such as `03:12:00`. jiff accepts it as a duration, but a user of
     // `events --since` means a time of day.
-    let parsed = text.parse::<SignedDuration>().ok().filter(|_| !text.contains(':'));
+    let parsed = text.parse::<Span>().ok().filter(|_| !text.contains(':'));
     parsed
+        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok())
         .and_then(|duration| duration.as_millis().try_into().ok())
         .map(Duration::from_millis)
-        .ok_or("a duration is a number and a unit, such as 500ms, 10s, 1m30s or 2h")
+        .ok_or("a duration is a number and a unit, such as 500ms, 10s, 1m30s, 2h or 30d")
 }
 
 /// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would
@@ -177,6 +178,8 @@ mod tests {
             ("1.001s", 1_001),
             ("2000us", 2),
             ("10 sec", 10_000),
+            ("30d", 2_592_000_000),
+            ("1d12h", 129_600_000),
         ] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
         }
@@ -189,6 +192,7 @@ mod tests {
             "-1s",
             "1m30",
             "1e3s",
+            "1mo",
             "03:12:00",
             "99999999999999999999h",
         ] {

@@ -20,7 +20,7 @@ pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
 
 fn parse_at(text: &str, now: Timestamp) -> Option<Timestamp> {
     let text = text.trim().trim_end_matches(" UTC");
-    if let Some(age) = parse_age(text.trim_end_matches(" ago")) {
+    if let Ok(age) = parse_duration(text.trim_end_matches(" ago")) {
         return Some(now.checked_sub(age).unwrap_or(Timestamp::MIN));
     }
     match text.split_once(' ').unwrap_or((text, "00:00")) {
@@ -32,13 +32,6 @@ fn parse_at(text: &str, now: Timestamp) -> Option<Timestamp> {
             let time = on_day_of(now, text)?;
             if time > now { time.checked_sub(DAY).ok() } else { Some(time) }
         }),
-    }
-}
-
-fn parse_age(text: &str) -> Option<SignedDuration> {
-    match text.strip_suffix('d') {
-        Some(days) => DAY.checked_mul(days.parse::<u16>().ok()?.into()),
-        None => parse_duration(text).ok()?.try_into().ok(),
     }
 }
 
