@@ -48,7 +48,8 @@ impl ClientSettings {
     /// Returns the advice to append to the message of [`Error::Unreachable`], which may be empty.
     pub(crate) fn unreachable_hint(&self) -> &'static str {
         if self.is_default_endpoint {
-            ". That address is only the default: name your node with --port or --endpoints"
+            ". That address is only the default: name your node, as in --port 9001, or set \
+             KVSTORE_ENDPOINTS=HOST:PORT"
         } else {
             ""
         }

@@ -24,10 +24,10 @@ const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
 
 const EXAMPLES: &str = "\
 Examples:
-  kv_client put app/colour blue
+  kv_client --port 9001 put app/colour blue
+  export KVSTORE_ENDPOINTS=127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003
   kv_client get --prefix app/
-  kv_client --port 9001,9002,9003 lock job -- ./nightly.sh
-  kv_client --endpoints https://10.0.0.1:2379 --cacert ca.crt status";
+  kv_client lock job -- ./nightly.sh";
 
 /// The end of `--help`. Each paragraph is one line, which clap wraps.
 const DETAILS: &str = "\
@@ -53,11 +53,7 @@ Arguments after `--` are taken literally: kv_client put -- -k - stores a dash. P
 keys and values that come from variables. In `lock` and `elect`, `--` starts the command instead.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
-of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
-ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. If an option or KVSTORE_ENDPOINTS \
-names the nodes, these apply only if ETCDCTL_ENDPOINTS lists one of them, or if it is unset and \
-the nodes have https://. If it is unset, ETCDCTL_CACERT makes https:// the default for \
---endpoints.";
+of those names. For the variables of etcdctl, see etcd/docs/kv-etcd.md.";
 
 const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -84,17 +80,19 @@ pub(crate) struct Arguments {
     /// The host that --port refers to [default: 127.0.0.1]
     #[arg(long, hide_short_help = true)]
     host: Option<String>,
-    /// Node addresses or URLs [default: $KVSTORE_ENDPOINTS, $ETCDCTL_ENDPOINTS, or 127.0.0.1:2379]
+    /// Node addresses [default: $KVSTORE_ENDPOINTS]
+    ///
+    /// Each is HOST:PORT or a URL. If nothing names a node, the client tries 127.0.0.1:2379.
     #[arg(long, value_name = "URL[,...]")]
     pub(crate) endpoints: Vec<String>,
     #[command(flatten)]
     pub(crate) tls: DialFlags,
-    /// Your user, if authentication is on [default: $KVSTORE_USER]
+    /// Your user [default: $KVSTORE_USER]
     ///
-    /// Without a password, asks for it.
+    /// Without a password, asks for it. A certificate that names your user replaces this option.
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     pub(crate) user: Option<String>,
-    /// Time limit for the command, such as 2s [default: 20s]
+    /// Time limit, such as 2s [default: 20s]
     ///
     /// It includes retries and failover. It applies to each request of a command that sends
     /// several, and does not limit a watch or the wait for a lock, which has --wait. The default for `snapshot` and

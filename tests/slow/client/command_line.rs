@@ -55,6 +55,7 @@ fn unreachable_default_endpoint_names_the_port_option() {
     for words in ["get key", "status", "put key value --ttl 5s"] {
         let default = stderr(words);
         assert!(default.contains("127.0.0.1:2379") && default.contains("--port"), "{default}");
+        assert!(default.contains("KVSTORE_ENDPOINTS"), "{default}");
     }
     let named = stderr("--port 2379 get key");
     assert!(named.contains("127.0.0.1:2379") && !named.contains("--port"), "{named}");
@@ -617,5 +618,6 @@ fn short_help_wraps_and_has_examples() {
     let short = help("-h");
     assert!(short.lines().count() <= 60 && short.lines().all(|line| line.len() <= 80), "{short}");
     assert!(short.contains("Examples:") && !short.contains("Exit status:"), "{short}");
-    assert!(help("--help").contains("Exit status:"));
+    let long = help("--help");
+    assert!(long.contains("Exit status:") && !long.contains("ETCDCTL_"), "{long}");
 }
