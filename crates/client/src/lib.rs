@@ -59,6 +59,8 @@
 //! | see the members, and how far each lags | [`Client::members`] |
 //! | add, replace, move or remove a member | [`Client::change_members`], [`Client::wait_for_change`] |
 //! | make another member the leader | [`Client::transfer_leadership`] |
+//! | give an application a user and a prefix | [`Client::add_user_with_prefix`] |
+//! | turn authentication on, or see the client's user | [`Client::enable_auth`], [`Client::whoami`] |
 //!
 //! # Async
 //!
@@ -112,7 +114,7 @@ pub use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError,
     Revision, Sequence, Term,
 };
-pub use kvstore_protocol::client::users::{AuthError, Secret};
+pub use kvstore_protocol::client::users::{Access, AuthError, Grant, Secret};
 pub use kvstore_protocol::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue,
     LeaseInfo, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, NodeId, Revision};
+use kvstore_protocol::client::users::{Access, Grant};
 use kvstore_protocol::client::{
     HistoryInfo, KeyRange, KeyValue, LeaseInfo, Range, RangeResult, Txn, TxnResult,
 };
@@ -145,6 +146,48 @@ impl Client {
         fn change_members(change: &MemberChange) -> PendingChange;
         /// Transfers the leadership to the voter `to`.
         fn transfer_leadership(to: NodeId) -> ();
+        /// Adds a user with `access` to the keys that start with `prefix`, and returns whether the
+        /// user is new.
+        fn add_user_with_prefix(
+            name: &str,
+            password: Option<&[u8]>,
+            prefix: impl AsRef<[u8]>,
+            access: Access
+        ) -> bool;
+        /// Adds a user without roles.
+        fn add_user(name: &str, password: Option<&[u8]>) -> ();
+        /// Deletes a user.
+        fn delete_user(name: &str) -> ();
+        /// Changes a user's password.
+        fn set_password(name: &str, password: impl AsRef<[u8]>) -> ();
+        /// Lists the names of all users.
+        fn users() -> Vec<String>;
+        /// Lists the roles of `user`.
+        fn roles_of(user: &str) -> Vec<String>;
+        /// Gives `role` to `user`.
+        fn grant_role(user: &str, role: &str) -> ();
+        /// Takes `role` from `user`.
+        fn revoke_role(user: &str, role: &str) -> ();
+        /// Adds a role without grants.
+        fn add_role(name: &str) -> ();
+        /// Deletes a role.
+        fn delete_role(name: &str) -> ();
+        /// Lists the names of all roles.
+        fn roles() -> Vec<String>;
+        /// Lists the grants of `role`.
+        fn grants_of(role: &str) -> Vec<Grant>;
+        /// Gives `role` this `access` to `keys`.
+        fn grant_access(role: &str, keys: KeyRange, access: Access) -> ();
+        /// Removes the grant of `role` for exactly the range `keys`.
+        fn revoke_access(role: &str, keys: KeyRange) -> ();
+        /// Turns authentication on, and returns whether it was off.
+        fn enable_auth(root_password: Option<&[u8]>) -> bool;
+        /// Turns authentication off.
+        fn disable_auth() -> ();
+        /// Returns whether authentication is on.
+        fn is_auth_enabled() -> bool;
+        /// Returns the client's user, or `None` if authentication is off.
+        fn whoami() -> Option<String>;
     }
 
     /// Waits until a change of the members is complete. See [`AsyncClient::wait_for_change`].

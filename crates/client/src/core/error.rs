@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClusterId, NodeId, Revision, Sequence};
+use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{StoreError, Txn};
 use thiserror::Error;
 
@@ -342,7 +343,7 @@ impl Error {
                 StoreError::QuotaExceeded { .. } => "quota_exceeded",
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
-                StoreError::Auth(_) => "forbidden",
+                StoreError::Auth(error) => auth_code(*error),
                 StoreError::NotANumber => "not_a_number",
             },
             Self::ResultsLost { .. } => "results_lost",
@@ -393,6 +394,16 @@ impl Error {
     #[must_use]
     pub fn unexpected_result() -> Self {
         Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult, update: None }
+    }
+}
+
+fn auth_code(error: AuthError) -> &'static str {
+    use AuthError::*;
+    match error {
+        UserNotFound | RoleNotFound | RoleNotGranted | RangeNotGranted => "not_found",
+        UserExists | RoleExists => "exists",
+        EmptyRange | InvalidUserName | InvalidRoleName | PasswordTooLong => "invalid",
+        _ => "forbidden",
     }
 }
 

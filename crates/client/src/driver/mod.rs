@@ -145,6 +145,11 @@ impl Driver {
         self.dialler.tls.as_ref()
     }
 
+    /// Returns the common name in the client's certificate, if it has one.
+    pub(crate) fn certified_name(&self) -> Option<String> {
+        self.dialler.tls.as_ref().and_then(user_of)
+    }
+
     /// Uses `credential` from now on. The open connections are replaced once their calls have
     /// finished. A busy one carries new calls until then, so create a new driver if none of them
     /// may be sent in plain text.

@@ -24,6 +24,7 @@ mod steps;
 mod transactions;
 mod update;
 mod update_queues;
+mod users;
 mod watches;
 
 use std::fmt;
@@ -191,6 +192,8 @@ pub struct AsyncClient {
     timeout: Duration,
     consistency: Consistency,
     write_id: Option<WriteId>,
+    /// The user that logs in with a password.
+    login_name: Option<Arc<str>>,
     error_callback: Option<Arc<ErrorCallback>>,
     on_custom_contender: Option<fn(&[u8])>,
 }
@@ -223,6 +226,7 @@ impl AsyncClient {
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
         let Options { endpoints, timeout, tls, user, local_node, on_custom_contender } = options;
         let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
+        let login_name = user.as_ref().map(|(name, _)| Arc::from(name.as_str()));
         if let Some((name, password)) = user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
             handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());
@@ -234,6 +238,7 @@ impl AsyncClient {
             timeout,
             consistency,
             write_id: None,
+            login_name,
             error_callback: None,
             on_custom_contender,
         })

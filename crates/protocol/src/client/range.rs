@@ -1,5 +1,7 @@
 //! Key ranges, reads of ranges, and the key-value pairs and events that nodes return.
 
+use std::fmt;
+
 use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision, setters};
 use kvstore_wire::MAX_KEY_BYTES;
@@ -173,6 +175,24 @@ impl KeyRange {
         detach(&mut self.start);
         if let RangeEnd::Before(end) = &mut self.end {
             detach(end);
+        }
+    }
+}
+
+/// Describes the range for people, as in `the prefix "app/"`.
+impl fmt::Display for KeyRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let start = self.start.escape_ascii();
+        match &self.end {
+            RangeEnd::Single => write!(f, "the key \"{start}\""),
+            RangeEnd::Unbounded if matches!(self.start[..], [] | [0]) => f.write_str("all keys"),
+            RangeEnd::Unbounded => write!(f, "the keys from \"{start}\" on"),
+            RangeEnd::Before(end) if prefix_end(&self.start).as_ref() == Some(end) => {
+                write!(f, "the prefix \"{start}\"")
+            }
+            RangeEnd::Before(end) => {
+                write!(f, "the keys from \"{start}\" to before \"{}\"", end.escape_ascii())
+            }
         }
     }
 }
