@@ -1,16 +1,44 @@
 //! Reads passwords from the terminal or from standard input, so that no argument shows them.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 
 use kvstore_client::Secret;
+use kvstore_process::stdin;
 use rustix::process::{Signal, kill_current_process_group};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex as Code, tcgetattr, tcsetattr,
 };
 
+use crate::Failure;
+
 /// The longest line that a terminal accepts, in bytes.
 const MAX_LINE_BYTES: usize = 4096;
+
+/// Reads a new password for `user`: one line from standard input if `is_on_stdin` is set, and
+/// otherwise twice from the terminal. A terminal on standard input also gets the prompt, because it
+/// would show the password.
+pub(crate) fn read_new(user: &str, is_on_stdin: bool) -> Result<Secret, Failure> {
+    let unreadable = |error: io::Error| {
+        Failure::Usage(format!(
+            "cannot read the new password ({error}): pipe it to --password-stdin"
+        ))
+    };
+    if is_on_stdin && !io::stdin().is_terminal() {
+        let mut input = Vec::new();
+        stdin().take(MAX_LINE_BYTES as u64).read_to_end(&mut input).map_err(unreadable)?;
+        let line = input.trim_suffix(b"\n").trim_suffix(b"\r");
+        if line.contains(&b'\n') {
+            return Err(Failure::Usage("the password has several lines: give one".to_owned()));
+        }
+        return Ok(Secret::new(line));
+    }
+    let password = ask_password(&format!("New password for {user:?}")).map_err(unreadable)?;
+    if password != ask_password("Repeat it").map_err(unreadable)? {
+        return Err(Failure::Usage("the two passwords differ: try again".to_owned()));
+    }
+    Ok(password)
+}
 
 /// Reads a password without showing it. The standard input is left alone, because it may hold a
 /// value to store.

@@ -45,6 +45,11 @@ impl ClientSettings {
         options
     }
 
+    /// Returns the common name in the client's certificate, if it has one.
+    pub(crate) fn certified_name(&self) -> Option<String> {
+        Some(self.credential.as_ref()?.certificate()?.common_name?.to_string())
+    }
+
     /// Returns the advice to append to the message of [`Error::Unreachable`], which may be empty.
     pub(crate) fn unreachable_hint(&self) -> &'static str {
         if self.is_default_endpoint {

@@ -33,8 +33,9 @@ Examples:
 const DETAILS: &str = "\
 Exit status:
   0  success
-  1  negative result: key or lease not found, mismatch, `txn` ran --else,
-     the lock is held (--no-wait, --wait), or `status` found no leader or no node
+  1  negative result: key, lease, user or role not found, mismatch, `txn` ran
+     --else, the lock is held (--no-wait, --wait), or `status` found no leader or
+     no node
   2  usage error
   3  outcome unknown: the write may have been applied or may still be (or the
      result could not be written to standard output)
@@ -337,6 +338,7 @@ mod tests {
             ("GET|k", "there is no `GET`: use `get`"),
             ("endpoint|health", "there is no `endpoint`: use `status`"),
             ("get|k|--write-out=json", "there is no `get --write-out`: use `--json`"),
+            ("user|get|app", "there is no `user get`: use `user show NAME`"),
             ("lease|set", "unrecognized subcommand 'set'"),
             ("get|k|set", "there is an unknown option or an operand too many"),
             ("get|-p|9001|k", "there is no `get -p`: use `--port`"),
@@ -374,6 +376,11 @@ mod tests {
         for line in [
             "put|k|my|secret",
             "put|k|my|-secret",
+            "user|add|app|secret",
+            "user|add|app:secret",
+            "user|add|app|--password=secret",
+            "user|passwd|app|secret",
+            "auth|enable|secret",
             "put|k|--|my|secret",
             "put|k|--|my|--secret",
             "put|k|my,|secret",
@@ -460,6 +467,12 @@ mod tests {
             "bench|--op|watch|--value-bytes|15",
             "bench|--op|lock|--rate|10",
             "--hex|status",
+            "user|add|app|--prefix|",
+            "user|add|app|--read-only",
+            "user|add|app|--no-password|--password-stdin",
+            "role|grant|app",
+            "role|grant|app|a|b|--prefix",
+            "role|grant|app|a|--all",
             "get|k|--prefix|--raw",
             "--timeout|2|status",
             "--timeout|0s|status",

@@ -6,6 +6,7 @@
 pub(crate) mod coordination;
 mod since;
 pub(crate) mod txn;
+pub(crate) mod users;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -19,6 +20,7 @@ use kvstore_cli::{GenerateFlags, Part, part_of_list};
 use kvstore_client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore_client::{Error, Rejection};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId};
+use users::{AuthCommand, RoleCommand, UserCommand};
 
 use crate::bench::arguments::BenchArguments;
 use crate::top::TopArguments;
@@ -77,6 +79,8 @@ impl CommandArguments {
                 | ClientCommand::Elect(_)
                 | ClientCommand::Locks { .. }
                 | ClientCommand::Du { .. }
+                | ClientCommand::User(UserCommand::Add(_))
+                | ClientCommand::Role(RoleCommand::Grant { .. } | RoleCommand::Revoke(_))
                 | ClientCommand::Session(SessionCommand::Close { .. })
         )
     }
@@ -95,6 +99,7 @@ impl CommandArguments {
                 Some("txn needs --if, --then or --else, and does not read standard input")
             }
             ClientCommand::Bench(load) => load.conflict(),
+            ClientCommand::User(UserCommand::Add(user)) => user.conflict(),
             _ => None,
         }
     }
@@ -289,6 +294,17 @@ pub(crate) enum ClientCommand {
     /// List or change the members of the cluster
     #[command(subcommand, arg_required_else_help = false)]
     Member(MemberCommand),
+    /// Add, list or change users
+    #[command(subcommand, arg_required_else_help = false)]
+    User(UserCommand),
+    /// Add, list or change roles, and what they allow
+    #[command(subcommand, arg_required_else_help = false)]
+    Role(RoleCommand),
+    /// Turn authentication on or off
+    #[command(subcommand, arg_required_else_help = false)]
+    Auth(AuthCommand),
+    /// Print the user that your login or certificate names
+    Whoami,
     /// Benchmark the cluster
     ///
     /// Uses the same exactly-once writes, retries and failover as any client. Writes keys that

@@ -5,6 +5,7 @@ mod contact;
 mod coordination;
 mod inspection;
 mod top;
+mod users;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
@@ -169,6 +170,10 @@ impl Runner<'_> {
                 done(self.output.print_result(&reply, json!({ "existed": existed }), words))
             }
             ClientCommand::Member(command) => self.member(command),
+            ClientCommand::User(command) => self.user(command),
+            ClientCommand::Role(command) => self.role(command),
+            ClientCommand::Auth(command) => self.auth(command),
+            ClientCommand::Whoami => self.whoami(),
             ClientCommand::Bench(load) => {
                 self.check_one_cluster()?;
                 let all_answered = bench::run(load, self.options, self.settings.json)?;

@@ -9,6 +9,7 @@
 mod coordination;
 mod inspection;
 mod top;
+mod users;
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -334,13 +335,13 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
     }
 }
 
-/// Returns 2 for invalid arguments, 3 for an unknown outcome or lost results, and 4 for a request
-/// that was certainly not applied.
+/// Returns 1 for a missing user, role or grant, 2 for invalid arguments, 3 for an unknown outcome or
+/// lost results, and 4 for a request that was certainly not applied.
 fn exit_status(error: &Error) -> u8 {
     match error {
-        Error::Rejected { reason: Rejection::Invalid, .. } | Error::Store(StoreError::EmptyKey) => {
-            2
-        }
+        Error::Store(StoreError::Auth(_)) if error.code() == "not_found" => 1,
+        Error::Store(StoreError::EmptyKey) => 2,
+        _ if error.code() == "invalid" => 2,
         _ if error.is_definite() => 4,
         _ => 3,
     }
