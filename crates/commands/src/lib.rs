@@ -17,6 +17,7 @@ mod arguments;
 mod backup;
 mod bench;
 mod commands;
+mod denial;
 mod events;
 mod failure;
 mod held_locks;
@@ -59,6 +60,7 @@ pub fn run(
     let command = &arguments.command;
     let mut output = Output::new(settings.json, settings.is_backup_to_stdout(command));
     output.unreachable_hint = settings.unreachable_hint();
+    output.denial = denial::explain(command, settings);
     output.is_write_named = settings.write_id.is_some();
     let result = commands::run(command, settings, definition, &mut output).and_then(|status| {
         ignore_broken_pipe(output.flush())?;

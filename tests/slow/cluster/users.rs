@@ -141,7 +141,11 @@ fn kv_with_variable(cluster: &Cluster, user: &str, words: &str) -> Result<Proces
 #[track_caller]
 fn assert_verdict(output: &ProcessOutput, error: Option<AuthError>) {
     assert_eq!(output.status == 0, error.is_none(), "{output:?}");
-    assert!(error.is_none_or(|error| output.stderr.contains(&error.to_string())), "{output:?}");
+    let text = error.map(|error| match error {
+        AuthError::Denied => "permission denied".to_owned(),
+        error => error.to_string(),
+    });
+    assert!(text.is_none_or(|text| output.stderr.contains(&text)), "{output:?}");
 }
 
 /// Returns the forms in which a log line or an event could contain `secret`.
@@ -377,8 +381,8 @@ fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<
     ] {
         for (place, holder) in holders.iter().enumerate() {
             let ended = kv_as(&cluster, files.path(), holder, words)?;
-            let is_denied =
-                ended.stdout.is_empty() && ended.stderr.contains(&AuthError::Denied.to_string());
+            let denial = format!("permission denied: the user {holder:?} needs");
+            let is_denied = ended.stdout.is_empty() && ended.stderr.contains(&denial);
             ensure!(
                 if place < allowed { ended.status == 0 } else { is_denied },
                 "{holder}: {words}: {ended:?}"
