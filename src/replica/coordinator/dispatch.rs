@@ -218,7 +218,9 @@ impl Replica {
             | R::History
             | R::Hash { .. }
             | R::Roster { .. }
-            | R::ListSessions) => self.reports().respond(now, request, work_bytes)?,
+            | R::ListSessions) => {
+                self.reports().respond(now, &pending.author, request, work_bytes)?
+            }
             R::Members
             | R::ChangeMembers { .. }
             | R::Transfer { .. }

@@ -20,6 +20,7 @@ mod status;
 mod top;
 
 use kvstore_core::time::{Duration, Instant};
+use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
     MemberNames, RequestBody, RequestError, RequestResult, ResponseBody, Warning,
 };
@@ -89,13 +90,14 @@ pub struct Reports<'a> {
 
 impl<'a> Reports<'a> {
     /// Returns the report that `request` asks for, and adds its work to `work_bytes`. The request
-    /// must have been routed, and its user checked.
+    /// must have been routed, and its `author` checked.
     ///
     /// # Panics
     /// If `request` does not ask for a report.
     pub(super) fn respond(
         &self,
         now: Instant,
+        author: &Author,
         request: &RequestBody,
         work_bytes: &mut u64,
     ) -> RequestResult<ResponseBody> {
@@ -103,8 +105,17 @@ impl<'a> Reports<'a> {
         let Self { raft, state, space, membership, .. } = *self;
         Ok(match request {
             R::Status => ResponseBody::Status(Box::new(self.status(now))),
-            R::Usage { prefix, from } => ResponseBody::Usage(state.usage(prefix, from, work_bytes)),
-            R::LeasedKeys { prefix, from } => self.leased_keys(now, prefix, from, work_bytes),
+            R::Usage { prefix, from } => {
+                let mut page = state.usage(prefix, from, work_bytes);
+                // The size of all leases says something about other prefixes.
+                if state.require_root(author).is_err() {
+                    page.lease_bytes = 0;
+                }
+                ResponseBody::Usage(page)
+            }
+            R::LeasedKeys { prefix, from } => {
+                self.leased_keys(now, author, prefix, from, work_bytes)?
+            }
             R::History => ResponseBody::History(
                 state.history(),
                 space.quota_status(raft, state, self.names()),

@@ -213,7 +213,7 @@ pub(crate) enum ClientCommand {
     /// List the locks and elections, with their holders and waiters
     ///
     /// Also finds those of etcd's clients. AGE is the time since the client asked for the lock.
-    /// Needs the role root if authentication is on.
+    /// Needs read permission for PREFIX. Only the role root sees other users' addresses.
     Locks {
         /// List only this prefix, and count each of its keys that has a lease as a lock
         #[arg(allow_negative_numbers = true)]
@@ -222,8 +222,7 @@ pub(crate) enum ClientCommand {
     /// Show which prefixes fill the store
     ///
     /// Sums the live keys and their history by prefix, largest first. A prefix that
-    /// has more than half of the bytes is broken down further. Needs the role root if
-    /// authentication is on.
+    /// has more than half of the bytes is broken down further. Needs read permission for PREFIX.
     Du {
         /// The key prefix; omit it to count all keys
         #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]

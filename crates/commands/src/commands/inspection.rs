@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvstore_cli::{ProgressReporter, print_error};
 use kvstore_client::Error;
 use kvstore_client::unstable::Admin;
+use kvstore_protocol::client::users::ROOT;
 use kvstore_protocol::client::{KeyRange, Range, RangeEnd, Txn, UsageCursor};
 
 use super::coordination::is_closed;
@@ -47,8 +48,16 @@ impl Runner<'_> {
             levels.push(level);
         }
         let store = self.client.store_size()?;
+        let shows_store = self.limited_user()?.is_none();
         drop(progress);
-        done(self.output.usage(&levels, lease_bytes, &store))
+        done(self.output.usage(&levels, lease_bytes, &store, shows_store))
+    }
+
+    /// Returns the client's user, unless it has the role `root` or authentication is off.
+    fn limited_user(&self) -> Result<Option<String>, Error> {
+        let Some(user) = self.client.whoami()?.value else { return Ok(None) };
+        let is_root = self.client.roles_of(&user)?.value.iter().any(|role| role == ROOT);
+        Ok((!is_root).then_some(user))
     }
 
     /// Reads all pages of the usage below the prefix of `level`, and returns the filled level with
@@ -124,7 +133,8 @@ impl Runner<'_> {
                 // From here on, the output itself shows the progress.
                 drop(progress.take());
                 has_printed = true;
-                if is_closed(self.output.locks(&page, &locks))? {
+                let viewer = self.limited_user()?;
+                if is_closed(self.output.locks(&page, &locks, viewer.as_deref()))? {
                     return Ok(DONE);
                 }
             }

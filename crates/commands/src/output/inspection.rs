@@ -16,20 +16,21 @@ const MAX_SHOWN_VALUE_BYTES: usize = 80;
 
 impl Output {
     /// Prints `levels`, each of which breaks down the largest row of the one before, and then the
-    /// size of the whole `store`. `lease_bytes` is the part of the store's live data that leases
-    /// take up.
+    /// size of the whole `store` if `shows_store` is set. `lease_bytes` is the part of the store's
+    /// live data that leases take up.
     pub(crate) fn usage(
         &mut self,
         levels: &[Level],
         lease_bytes: u64,
         store: &Reply<(HistoryInfo, QuotaStatus)>,
+        shows_store: bool,
     ) -> io::Result<()> {
         let (history, quota) = &store.value;
         let quota_bytes = (quota.quota_bytes != u64::MAX).then_some(quota.quota_bytes);
         if self.json {
             let mut object = fields(store);
             object["levels"] = levels.iter().map(level_object).collect();
-            object["store"] = json!({
+            let sizes = json!({
                 "live_bytes": quota.live_bytes,
                 "lease_bytes": lease_bytes,
                 "quota_bytes": quota_bytes,
@@ -37,12 +38,16 @@ impl Output {
                 "max_history_bytes": quota_bytes.map(|_| history.max_bytes),
                 "alarm": (!quota.alarm.is_empty()).then_some(&quota.alarm),
             });
+            object["store"] = if shows_store { sizes } else { Value::Null };
             return self.object(object);
         }
         let mut rows = usage_rows(levels, "");
         rows.extend(levels.first().map(|level| usage_row(level.total, "(total)".to_owned())));
         let heads = ["SIZE", "LIVE", "KEYS", "HISTORY", "CHANGES", "PREFIX"];
         write_table(&mut self.out, &heads, rows)?;
+        if !shows_store {
+            return Ok(());
+        }
 
         write!(self.out, "\nThe whole store has {} of live data", size(quota.live_bytes))?;
         if lease_bytes > 0 {
@@ -64,15 +69,25 @@ impl Output {
     }
 
     /// Prints a table of `locks`, or one object for each, and flushes the output. `reply` is the
-    /// last page that they come from.
-    pub(crate) fn locks<T>(&mut self, reply: &Reply<T>, locks: &[HeldLock]) -> io::Result<()> {
+    /// last page that they come from. `viewer` is the client's user, if the node hides other users'
+    /// addresses from it.
+    pub(crate) fn locks<T>(
+        &mut self,
+        reply: &Reply<T>,
+        locks: &[HeldLock],
+        viewer: Option<&str>,
+    ) -> io::Result<()> {
         if self.json {
             for lock in locks {
                 self.object(lock_object(fields(reply), lock))?;
             }
         } else {
             let heads = ["LOCK", "STATE", "USER", "ADDRESS", "AGE", "LEASE", "TTL LEFT", "VALUE"];
-            write_table(&mut self.out, &heads, locks.iter().flat_map(lock_rows))?;
+            write_table(
+                &mut self.out,
+                &heads,
+                locks.iter().flat_map(|lock| lock_rows(lock, viewer)),
+            )?;
         }
         self.flush()
     }
@@ -132,14 +147,15 @@ fn usage_object(SpaceUsage { keys, live_bytes, changes, history_bytes }: SpaceUs
 }
 
 /// Returns a row for the holder of `lock`, and one for each of its listed waiters.
-fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
+fn lock_rows(lock: &HeldLock, viewer: Option<&str>) -> Vec<Vec<String>> {
     let row = |state: String, key: &LeasedKey, value: String| {
         let at_least = if key.is_age_exact { "" } else { "at least " };
+        let is_hidden = viewer.is_some() && viewer != key.user.as_deref();
         vec![
             scan_field(&lock.name).into_owned(),
             state,
             key.user.clone().unwrap_or_default(),
-            describe_address(key),
+            if is_hidden { "hidden".to_owned() } else { describe_address(key) },
             format!("{at_least}{}", duration(key.age_ms)),
             key.lease.to_string(),
             format!("{} of {}", duration(key.remaining_ms), duration(key.ttl_ms)),

@@ -84,7 +84,8 @@ pub struct UsagePage {
     pub segments: Vec<SegmentUsage>,
     /// The start of the next page, or `None` if this is the last one.
     pub next: Option<UsageCursor>,
-    /// What all leases count towards the quota, in bytes. They belong to no prefix.
+    /// What all leases count towards the quota, in bytes. They belong to no prefix, so this is 0 for
+    /// a user without the role `root`.
     pub lease_bytes: u64,
 }
 
@@ -100,7 +101,8 @@ impl UsagePage {
 /// The way by which the last grant or renewal of a lease has reached the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseOrigin {
-    /// The current leader has no record of a grant or renewal of the lease.
+    /// The current leader has no record of a grant or renewal of the lease, or the request's user
+    /// may not see it.
     Unknown,
     /// A connection from this `HOST:PORT`, which belongs to a client or to a gateway.
     Address(String),

@@ -248,8 +248,6 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
         RequestBody::Export(kvstore_protocol::client::ExportStep::Begin),
         RequestBody::ListSessions,
         RequestBody::Top { after: None },
-        RequestBody::Usage { prefix: "a".into(), from: Default::default() },
-        RequestBody::LeasedKeys { prefix: "a".into(), from: "".into() },
         RequestBody::Users(UserQuery::Users),
         RequestBody::Users(UserQuery::Roles),
     ] {
@@ -258,6 +256,23 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
     for name in ["alice", "bob"] {
         for query in [UserQuery::RolesOf(name.into()), UserQuery::GrantsOf(name.into())] {
             driver.assert_alice_may(&RequestBody::Users(query), name == "alice");
+        }
+    }
+}
+
+#[test]
+fn inspection_needs_read_access_to_its_whole_prefix() {
+    let driver = Driver::with_users();
+    for (prefix, is_allowed) in
+        [("r/", true), ("rw/a", true), ("w/", false), ("r", false), ("", false)]
+    {
+        // A page that starts at a readable key does not make up for its prefix.
+        let from = kvstore_protocol::client::UsageCursor { key: "r/".into(), ..Default::default() };
+        for body in [
+            RequestBody::Usage { prefix: prefix.into(), from },
+            RequestBody::LeasedKeys { prefix: prefix.into(), from: "r/".into() },
+        ] {
+            driver.assert_alice_may(&body, is_allowed);
         }
     }
 }

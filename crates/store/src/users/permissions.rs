@@ -152,6 +152,7 @@ impl Permissions<'_> {
             Subject::Key(key) => self.readable.contains(key),
             Subject::Range(range) | Subject::Page(range) => self.may_read(&range.keys),
             Subject::Watch(keys) => self.may_read(keys),
+            Subject::Inspection(prefix, _) => self.may_read(&KeyRange::prefix(prefix.clone())),
             Subject::Renewal(id) => self.may_use_lease(*id),
             // Deny a whole batch of renewals: the leader checks each of its leases separately, as a
             // `Subject::Renewal`.
@@ -165,7 +166,7 @@ impl Permissions<'_> {
                 self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
             }
             Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => true,
-            Subject::Users(_) | Subject::Inspection(..) | Subject::Admin => false,
+            Subject::Users(_) | Subject::Admin => false,
         }
     }
 

@@ -73,7 +73,7 @@ fn locks_shows_each_user_and_member_and_both_commands_need_root() -> Result<()> 
 
     assert!(kv_client(port, &[&root, "du"])?.contains("app/job/"));
     for command in ["du", "locks"] {
-        let error = kv_client(port, &[&app, command, "app/"]).unwrap_err().to_string();
+        let error = kv_client(port, &[&app, command, "other/"]).unwrap_err().to_string();
         assert!(error.contains("permission denied"), "{error}");
         let error = kv_client(port, &[command]).unwrap_err().to_string();
         assert!(error.contains("the request names no user"), "{error}");

@@ -777,3 +777,37 @@ fn new_leader_knows_the_user_of_a_lease_that_has_not_been_renewed() {
     let ResponseBody::LeasedKeys(page) = body else { panic!("{body:?}") };
     assert_eq!(page.keys[0].user.as_deref(), Some(APP));
 }
+
+#[test]
+fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_users() {
+    let mut world = closed();
+    let id = LeaseId(7);
+    let address = "10.0.0.7:4000".parse().unwrap();
+    let caller = Caller::new(None, address, 1);
+    let grant = Operation::GrantLease { id, ttl_ms: 60_000, caller, caller_address: Some(address) };
+    let grant = new_write(&mut world, grant);
+    call(&mut world, 0, as_root(grant));
+    commit(&mut world, super::leases::attach(id, ["app/lock".to_owned()]));
+    commit(&mut world, Operation::Put { key: "apple".into(), value: "".into() });
+
+    let list = || RequestBody::LeasedKeys { prefix: "app/".into(), from: "".into() };
+    let holder = |world: &mut World, request: Call| {
+        let body = call(world, 0, request);
+        let ResponseBody::LeasedKeys(mut page) = body else { panic!("{body:?}") };
+        page.keys.remove(0)
+    };
+    assert_eq!(holder(&mut world, as_root(list())).caller_address, Some(address));
+    let seen = holder(&mut world, with_token(APP, list()));
+    let unknown = kvstore_protocol::client::LeaseOrigin::Unknown;
+    assert_eq!((seen.caller_address, seen.origin), (None, unknown));
+    // A renewal makes the reader the holder, but the address is still that of the grant.
+    call(&mut world, 0, with_token(APP, RequestBody::RenewLease { id }));
+    let seen = holder(&mut world, with_token(APP, list()));
+    assert_eq!((seen.user.as_deref(), seen.caller_address), (Some(APP), None));
+
+    let usage = RequestBody::Usage { prefix: "app/".into(), from: Default::default() };
+    let body = call(&mut world, 0, with_token(APP, usage));
+    let ResponseBody::Usage(page) = body else { panic!("{body:?}") };
+    let segments = Vec::from_iter(page.segments.iter().map(|item| &item.segment[..]));
+    assert_eq!((segments, page.lease_bytes), (vec![&b"lock"[..]], 0));
+}
