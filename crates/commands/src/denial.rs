@@ -71,9 +71,8 @@ fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<Stri
         C::Lease(LeaseCommand::KeepAlive { id, .. } | LeaseCommand::Revoke { id }) => {
             ("write", format!("all keys of lease {id}"))
         }
-        C::Lease(LeaseCommand::Ttl { id }) => ("read", format!("all keys of lease {id}")),
         C::Lease(LeaseCommand::List) => ("read", "the keys of all leases".to_owned()),
-        C::Lease(LeaseCommand::Grant { .. }) => return None,
+        C::Lease(LeaseCommand::Grant { .. } | LeaseCommand::Ttl { .. }) => return None,
         C::Session(SessionCommand::Close { id }) => {
             ("write", format!("{}, and to be the session's last writer", keys(id, false)))
         }

@@ -26,7 +26,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::http::exchange;
-use crate::permissions::kv_as;
+use crate::permissions::{kv_as, secured};
 use crate::raw::{self, Raw};
 use crate::restores::{kill, restore};
 
@@ -95,8 +95,8 @@ fn call(
     Ok(connection.response()?.body)
 }
 
-/// Logs in as root, and makes a change. Only the gateway has an API for that, so this uses the
-/// protocol directly.
+/// Logs in as root, and makes a change. It uses the protocol directly, so that the tests know
+/// root's token and the passwords' hashes.
 fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<()> {
     let password = Secret::new(ROOT_PASSWORD);
     let token = Secret::new(ROOT_TOKEN);
@@ -132,10 +132,14 @@ fn failure(error: AuthError) -> Error {
 
 /// Runs `kv_client` with `user` in its environment.
 fn kv_with_variable(cluster: &Cluster, user: &str, words: &str) -> Result<ProcessOutput> {
+    kv_with_input(cluster, user, words, "")
+}
+
+fn kv_with_input(cluster: &Cluster, user: &str, words: &str, input: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(binary("kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
     command.env("KVSTORE_USER", user).args(words.split(' '));
-    run(command, b"")
+    run(command, input.as_bytes())
 }
 
 #[track_caller]
@@ -555,5 +559,99 @@ fn retried_change_of_users_is_logged_once() -> Result<()> {
     for text in [r#"role added role="retried""#, "with a node's root password"] {
         assert_eq!(cluster.lines_since(since, |line| line.contains(text)).len(), 1, "{text}");
     }
+    Ok(())
+}
+
+#[test]
+fn user_with_a_prefix_is_completed_by_a_repeat_and_gives_no_user_more_than_that() -> Result<()> {
+    let cluster = closed(1)?;
+    let root = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
+    let add = |name: &str, password: &str, prefix: &str| {
+        root.add_user_with_prefix(name, Some(password.as_bytes()), prefix, Access::ReadWrite)
+    };
+    // An interrupted call has added only the user.
+    root.add_user("web", Some("first".as_bytes()))?;
+    assert!(!add("web", "second", "web/")?.value);
+    let web = client_as(&cluster, "web", "first")?;
+    web.put("web/a", "1")?;
+    assert_eq!(web.put("app/a", "1").err(), Some(failure(AuthError::Denied)));
+    assert_eq!(web.whoami()?.value.as_deref(), Some("web"));
+
+    root.add_role("shared")?;
+    root.grant_role(APP, "shared")?;
+    root.delete_user("web")?;
+    for (name, password, prefix) in [
+        ("new", "password", ""),
+        ("new", "", "new/"),
+        (ROOT, "password", "new/"),
+        ("shared", "password", "new/"),
+        // The role of the deleted user still has its old prefix.
+        ("web", "password", "new/"),
+    ] {
+        assert_eq!(add(name, password, prefix).unwrap_err().code(), "invalid", "{name}");
+    }
+    assert_eq!(root.users()?.value, [APP, ROOT]);
+    assert_eq!(root.roles()?.value, [APP, ROOT, "shared", "web"]);
+    assert!(root.grants_of("shared")?.value.is_empty());
+
+    root.add_user("certified", None)?;
+    assert_eq!(root.set_password("certified", "password").unwrap_err().code(), "invalid");
+    root.set_password(ROOT, "new")?;
+    client_as(&cluster, ROOT, "new")?.users()?;
+    Ok(())
+}
+
+#[test]
+fn commands_alone_close_a_running_cluster_and_manage_its_users() -> Result<()> {
+    let mut cluster = prepared_with(1, &["--bcrypt-cost", "4"])?;
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    assert_eq!(cluster.client()?.enable_auth(None).unwrap_err().code(), "invalid");
+    let (root, app) = ("root:first", "app:one");
+    // Each step has a user, a command, its input, its exit status, and a part of its output.
+    for (user, words, input, status, expected) in [
+        ("", "user add app --prefix app/ --read-only --password-stdin", "one\n", 0, "OK"),
+        ("", "user add app --prefix jobs/ --password-stdin", "two\n", 0, "is unchanged"),
+        ("", "user add app --no-password --json", "", 4, r#""error":"exists""#),
+        ("", "auth enable --password-stdin", "", 2, "the password is empty"),
+        ("", "auth status", "", 0, "authentication is off"),
+        ("", "auth enable --password-stdin", "first\n", 0, "OK"),
+        ("", "auth enable --password-stdin", "second\n", 0, "no password has changed"),
+        ("", "auth status", "", 0, "authentication is on"),
+        (app, "whoami --json", "", 0, r#""roles":["app"]"#),
+        (app, "user show app", "", 0, r#"app   read       the prefix "app/""#),
+        (app, "put jobs/a 1", "", 0, "OK"),
+        (app, "put app/a 1", "", 4, r#"user "app" needs write permission for the key "app/a""#),
+        (app, "du jobs/ --json", "", 0, r#""store":null"#),
+        (app, "du", "", 4, "read permission for all keys"),
+        (app, "user grant app root", "", 4, "needs the role root"),
+        (root, "role grant app --all --read-only", "", 0, "OK"),
+        (app, "du", "", 0, "jobs/"),
+        (root, "role revoke app jobs/ --prefix", "", 0, "OK"),
+        (app, "put jobs/a 2", "", 4, "permission denied"),
+        (root, "user passwd app --password-stdin", "three", 0, "OK"),
+        ("app:three", "get jobs/a", "", 0, "1"),
+        (root, "user delete app", "", 0, "OK"),
+        (root, "user show app", "", 1, "does not exist"),
+        (root, "auth disable", "", 0, "OK"),
+        ("", "role list", "", 0, "app\nroot\n"),
+    ] {
+        let ended = kv_with_input(&cluster, user, words, input)?;
+        let output = format!("{}{}", ended.text(), ended.stderr);
+        ensure!(ended.status == status && output.contains(expected), "{words}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn certificate_of_root_turns_authentication_on_without_any_password() -> Result<()> {
+    let (cluster, files) = secured(1)?;
+    let kv = |holder, words: &str| kv_as(&cluster, files.path(), holder, words);
+    assert_verdict(&kv(ROOT, "user add writer --prefix app/ --no-password")?, None);
+    assert_verdict(&kv(ROOT, "auth enable")?, None);
+    assert_eq!(kv(ROOT, "user list")?.text(), "root\nwriter\n");
+    assert_eq!(kv("writer", "whoami")?.text(), "writer\n");
+    assert_verdict(&kv("writer", "put app/a 1")?, None);
+    assert_verdict(&kv("observer", "get app/a")?, Some(AuthError::Denied));
     Ok(())
 }

@@ -72,6 +72,9 @@ fn locks_shows_each_user_and_member_and_both_commands_need_root() -> Result<()> 
     }
 
     assert!(kv_client(port, &[&root, "du"])?.contains("app/job/"));
+    let table = kv_client(port, &[&app, "locks", "app/"])?;
+    let rows = Vec::from_iter(table.lines().skip(1).map(|row| row.contains("hidden")));
+    assert_eq!(rows, [false, true, false], "{table}");
     for command in ["du", "locks"] {
         let error = kv_client(port, &[&app, command, "other/"]).unwrap_err().to_string();
         assert!(error.contains("permission denied"), "{error}");
