@@ -6,16 +6,21 @@
 
 `claim` creates KEY if it is absent, and keeps it alive with a lease for SECONDS. `watch` prints changes until it is interrupted.
 `load` writes numbered keys for SECONDS, then checks that none was lost. Kill the leader while it runs to test failover.
+
+KVSTORE_CACERT turns TLS on, and KVSTORE_CERT and KVSTORE_KEY give the client a certificate. If authentication is on, set
+KVSTORE_USER to NAME:PASSWORD, or to just the common name in that certificate.
 """
-import collections, itertools, random, socket, struct, sys, time
+import collections, itertools, os, random, socket, ssl, struct, sys, time
 
 PROTOCOL_VERSION = 1
 CLIENT_HELLO, SERVER_HELLO, REQUEST, RESPONSE = 2, 3, 6, 7
 ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST, STORE = 8, 1, 2, 3, 6, 7, 9, 16
 WATCH_CREATED, EVENTS = 19, 20
-NONE, NO_OPTIONS = b"\x00", b""
-STORE_ERRORS = (None, "compacted", "future revision", "lease not found", "lease exists", "key not found", "empty key",
-                "duplicate key", "too many operations", "too deep", "TTL out of range")
+NONE = b"\x00"
+STORE_ERRORS = {1: "compacted", 2: "future revision", 3: "lease not found", 4: "lease exists", 5: "key not found", 6: "empty key",
+                7: "duplicate key", 8: "too many operations", 9: "too deep", 10: "TTL out of range"}
+AUTH, NO_USER, INVALID_TOKEN = 19, "authentication is on, and the request names no user", "invalid token"
+AUTH_ERRORS = {1: NO_USER, 2: INVALID_TOKEN, 3: "permission denied", 4: "the user name or the password is wrong"}
 
 Pair = collections.namedtuple("Pair", "key value create_revision mod_revision version lease")
 
@@ -82,16 +87,24 @@ class Fields:
     def op_result(self):
         return {1: self.range_result, 2: lambda: self.option(self.pair),
                 3: lambda: (self.u64(), self.list(self.pair)), 4: self.txn_result}[self.u8()]()
+    def store_error(self):
+        code = self.u8()
+        if code == AUTH:
+            code = self.u8()
+            return AUTH_ERRORS.get(code, f"authentication error {code}")
+        return STORE_ERRORS.get(code, f"store error {code}")
     def header(self):
         self.request, self.revision, self.index, self.term = (self.u64() for _ in range(4))
         return self
 
 class Connection:
     """A connection to one node. The constructor performs the handshake."""
-    def __init__(self, address, timeout):
+    def __init__(self, address, timeout, tls):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host.strip("[]"))
         self.socket.sendall(frame(CLIENT_HELLO, struct.pack("<I", PROTOCOL_VERSION)))
         hello = self.read(SERVER_HELLO, timeout)
         self.cluster = hello.option(lambda: hello.take(16))
@@ -120,9 +133,10 @@ class Connection:
         return data
 
 class Client:
-    def __init__(self, addresses, timeout=5.0):
+    def __init__(self, addresses, timeout=5.0, tls=None, user=None):
+        self.tls, self.user, self.proof = tls, user, None
         self.addresses, self.timeout, self.connections = list(addresses), timeout, {}
-        self.leader, self.leader_term, self.options = None, 0, NO_OPTIONS  # self.leader is an address
+        self.leader, self.leader_term = None, 0  # self.leader is an address
         self.client_id, self.sequence, self.request_id = None, 0, 0
         self.cluster = None  # the first cluster id seen, and the address that reported it
 
@@ -132,6 +146,21 @@ class Client:
     def get(self, key):
         response = self.call(lambda _: b"\x02" + blob(key) + NONE, write=False)
         return response.option(response.blob)
+
+    def options(self, unresponsive=NONE):
+        """Encodes the options of a request: the leader that did not respond, and the user."""
+        return blob(unresponsive + (b"\x01" + self.proof + b"\x00" if self.proof else b""))
+
+    def identify(self, error):
+        """Gets a new proof of the user if `error` asks for one. Returns whether the request should be retried."""
+        if error not in (NO_USER, INVALID_TOKEN) or not self.user:
+            return False
+        name, has_password, password = self.user.encode().partition(b":")
+        if has_password:
+            self.proof, token = None, os.urandom(16)
+            self.call(lambda _: b"\x23" + blob(name) + blob(password) + blob(token) + bytes(16), write=True, hedge=2.0)
+        self.proof = b"\x01" + blob(token) if has_password else b"\x02" + blob(name)
+        return True
 
     def scan(self, prefix=b""):
         """Yields the pairs that have `prefix`. Every page is read at the revision of the first."""
@@ -165,7 +194,7 @@ class Client:
     def watch_on(self, connection, prefix):
         def send(body):
             self.request_id += 1
-            connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + blob(NO_OPTIONS) + body))
+            connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + self.options() + body))
             return self.request_id
         options = struct.pack("<QBIB", self.watch_from, 0, 1 << 20, self.watch_resumed)
         watch, held, created = send(b"\x12" + prefixed(prefix) + options), [], False
@@ -177,7 +206,9 @@ class Client:
             if kind == ERROR:
                 code = response.u8()
                 assert code == STORE, "this node cannot serve the watch"
-                raise NotApplied(STORE_ERRORS[response.u8()] if code == STORE else response.blob().decode())
+                error = response.store_error()
+                assert not self.identify(error), "resume the watch as the user"
+                raise NotApplied(error)
             if kind == WATCH_CREATED:
                 self.watch_from, self.watch_resumed, created = self.watch_from or response.revision + 1, True, True
                 continue
@@ -204,13 +235,14 @@ class Client:
             raise
         outcome = response.u8()
         if outcome == 6:
-            raise NotApplied(STORE_ERRORS[response.u8()])
+            raise NotApplied(response.store_error())
         detail = {2: lambda: response.option(response.blob), 3: response.txn_result, 4: lambda: (bool(response.u8()), None), 5: response.i64}
         return ("done", "not found", "mismatch", "txn", "results lost", "granted")[outcome], detail.get(outcome, lambda: None)()
 
-    def call(self, body, write):
-        """Tries each node in turn until one returns a result or the deadline passes. Writes go to the leader first."""
-        deadline, in_doubt, turn, self.options = time.monotonic() + self.timeout, False, 0, NO_OPTIONS
+    def call(self, body, write, hedge=0.0):
+        """Tries each node in turn until one returns a result or the deadline passes. Writes go to the leader first.
+        A slow request passes in `hedge` how many seconds to wait for each node."""
+        deadline, in_doubt, turn, unresponsive = time.monotonic() + self.timeout, False, 0, NONE
         while (left := deadline - time.monotonic()) > 0:
             to_leader = write and self.leader is not None
             address, sent = self.leader if to_leader else self.addresses[turn % len(self.addresses)], False
@@ -218,15 +250,15 @@ class Client:
             try:
                 connection = self.connect(address, min(left, 0.3))
                 self.request_id += 1
-                request = struct.pack("<QI", self.request_id, int(left * 1000)) + blob(self.options) + body(connection)
+                request = struct.pack("<QI", self.request_id, int(left * 1000)) + self.options(unresponsive) + body(connection)
                 sent = write
                 connection.socket.sendall(frame(REQUEST, request))
-                response = self.read_response(connection, min(left, 0.1 if to_leader else 0.25))
+                response = self.read_response(connection, min(left, hedge or (0.1 if to_leader else 0.25)))
             except (OSError, AssertionError):  # The node is down or unresponsive: try the next one.
                 in_doubt |= sent
                 self.connections.pop(address, None)
                 if to_leader:
-                    self.leader, self.options = None, self.report_unresponsive(address)
+                    self.leader, unresponsive = None, self.report_unresponsive(address)
                 continue
             if response.u8() != ERROR:
                 self.leader = address if write else self.leader
@@ -246,8 +278,9 @@ class Client:
                     raise Unknown("the session expired before the write was confirmed")
                 self.client_id, self.sequence, in_doubt = new_client_id(cluster_time), 1, False
             else:
-                raise (Unknown if in_doubt and code != REUSED else NotApplied)(
-                    STORE_ERRORS[response.u8()] if code == STORE else f"request failed with error code {code}")
+                error = response.store_error() if code == STORE else f"request failed with error code {code}"
+                if not self.identify(error):
+                    raise (Unknown if in_doubt and code != REUSED else NotApplied)(error)
         raise (Unknown if in_doubt else NotApplied)("no response before the deadline")
 
     def read_response(self, connection, timeout):
@@ -258,7 +291,7 @@ class Client:
 
     def connect(self, address, timeout):
         if address not in self.connections:
-            connection = Connection(address, timeout)
+            connection = Connection(address, timeout, self.tls)
             self.check_cluster(address, connection)
             self.connections[address] = connection
             self.addresses += [known for known in connection.members.values() if known not in self.addresses + [""]]
@@ -271,7 +304,7 @@ class Client:
             self.cluster = connection.cluster, address
             for other in set(self.addresses) - {address, *connection.members.values()}:
                 try:
-                    self.check_cluster(other, Connection(other, 0.25))
+                    self.check_cluster(other, Connection(other, 0.25, self.tls))
                 except (OSError, AssertionError):
                     pass
         elif connection.cluster and connection.cluster != self.cluster[0]:
@@ -283,10 +316,10 @@ class Client:
             self.leader, self.leader_term = address, term
 
     def report_unresponsive(self, address):
-        """Returns the options that ask a node not to redirect the client to the leader at `address`."""
+        """Returns the option that asks a node not to redirect the client to the leader at `address`."""
         members = [member for connection in self.connections.values() for member in connection.members.items()]
         nodes = [node for node, known in members if known == address]
-        return b"\x01" + struct.pack("<QQ?", nodes[0], self.leader_term, False) if nodes else NO_OPTIONS
+        return b"\x01" + struct.pack("<QQ?", nodes[0], self.leader_term, False) if nodes else NONE
 
 def load(client, seconds):
     count, slowest, end = 0, 0.0, time.monotonic() + float(seconds)
@@ -317,7 +350,12 @@ def printable(data):
     return text if text.isprintable() else repr(data)
 
 def main(addresses, command, *words):
-    client = Client(addresses.split(","))
+    tls = None
+    if ca := os.environ.get("KVSTORE_CACERT"):
+        tls = ssl.create_default_context(cafile=ca)
+        if cert := os.environ.get("KVSTORE_CERT"):
+            tls.load_cert_chain(cert, os.environ.get("KVSTORE_KEY"))
+    client = Client(addresses.split(","), tls=tls, user=os.environ.get("KVSTORE_USER"))
     words = [word.encode() for word in words]
     if command == "scan":
         for pair in client.scan(*words):
@@ -333,4 +371,7 @@ def main(addresses, command, *words):
 if __name__ == "__main__":
     if len(sys.argv) < 3:
         sys.exit(__doc__)
-    main(*sys.argv[1:])
+    try:
+        main(*sys.argv[1:])
+    except (NotApplied, Unknown) as error:
+        sys.exit(f"{type(error).__name__}: {error}")
