@@ -801,7 +801,8 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     let unknown = kvstore_protocol::client::LeaseOrigin::Unknown;
     assert_eq!((seen.caller_address, seen.origin), (None, unknown));
     // A renewal makes the reader the holder, but the address is still that of the grant.
-    call(&mut world, 0, with_token(APP, RequestBody::RenewLease { id }));
+    world.ask(0, 7, with_token(APP, RequestBody::RenewLease { id }));
+    world.pass(100);
     let seen = holder(&mut world, with_token(APP, list()));
     assert_eq!((seen.user.as_deref(), seen.caller_address), (Some(APP), None));
 
