@@ -441,6 +441,31 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
 }
 
 #[test]
+fn compressed_backup_is_inspected_and_restored_through_a_process_substitution() -> Result<()> {
+    let old = bootstrapped(1)?;
+    kv(&old, 0, "put colour blue")?;
+    ensure!(backup(&old, 0, &old.directory().join("all.db"), &[])?.status == 0);
+    let mut new = prepared(1)?;
+    let start = new.command(0);
+    let shell = |script: &str| {
+        let mut command = Command::new("bash");
+        command.args(["-ec", script]).arg(program()).args(start.get_args());
+        command.current_dir(old.directory());
+        run(command, b"")
+    };
+    let inspected = shell(r#"gzip all.db; "$0" inspect --json <(zcat all.db.gz)"#)?;
+    ensure!(inspected.status == 0 && inspected.json()["keys"] == 1, "{inspected:?}");
+    let torn = shell(r#""$0" restore <(zcat all.db.gz | head -c -1) "$@""#)?;
+    ensure!(torn.status == 1 && torn.stderr.contains("it is truncated"), "{torn:?}");
+    ensure!(!new.data(0).exists());
+    let whole = shell(r#""$0" restore <(zcat all.db.gz) "$@""#)?;
+    ensure!(whole.status == 0, "{whole:?}");
+    new.start(0)?;
+    ensure!(kv(&new, 0, "get colour")?.text() == "blue\n");
+    Ok(())
+}
+
+#[test]
 fn restore_into_a_non_empty_directory_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     fill(&cluster, 3, 10)?;

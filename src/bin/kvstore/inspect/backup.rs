@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use kvstore::unstable::restore::{BackupFile, describe_rejection};
@@ -17,9 +18,22 @@ use super::progress::watch_reading;
 /// The path that stands for standard input.
 pub(crate) const STDIN_PATH: &str = "-";
 
-/// Reads and verifies a whole file, or standard input if `path` is [`STDIN_PATH`].
+/// Returns whether `path` names a pipe that this process has inherited, as from a shell's `<(...)`.
+/// Opening any other pipe would block until it has a writer.
+pub(super) fn is_inherited_pipe(path: &Path) -> bool {
+    ["/dev/fd", "/dev/stdin", "/proc/self/fd"].iter().any(|prefix| path.starts_with(prefix))
+        && path.metadata().is_ok_and(|found| found.file_type().is_fifo())
+}
+
+/// Reads and verifies a whole file or pipe, or standard input if `path` is [`STDIN_PATH`].
 pub(crate) fn read_backup(path: &Path, skip_hash_check: bool) -> anyhow::Result<BackupFile> {
     let _progress = watch_reading();
+    if is_inherited_pipe(path) {
+        let failed =
+            |cause| BackupError::File { action: "open", path: path.display().to_string(), cause };
+        let pipe = File::open(path).map_err(failed)?;
+        return BackupFile::read(pipe, temporary_copy, skip_hash_check);
+    }
     if path != Path::new(STDIN_PATH) {
         return BackupFile::open(path, skip_hash_check);
     }
@@ -80,14 +94,12 @@ pub(super) fn print(backup: &BackupFile, path: &Path, out: &mut impl Write) -> i
     )
 }
 
-/// Copies `input`, which is standard input, to an unnamed file in the temporary directory.
+/// Copies `input`, which can be read only once, to an unnamed file in the temporary directory.
 fn temporary_copy(input: &mut dyn Read) -> Result<File, BackupError> {
     let copy = tempfile::tempfile().and_then(|mut file| io::copy(input, &mut file).map(|_| file));
     copy.map_err(|cause| {
-        let path = format!(
-            "standard input to {} (set TMPDIR to use another)",
-            std::env::temp_dir().display()
-        );
+        let path =
+            format!("the backup to {} (set TMPDIR to use another)", std::env::temp_dir().display());
         BackupError::File { action: "copy", path, cause }
     })
 }

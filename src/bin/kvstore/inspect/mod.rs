@@ -46,7 +46,10 @@ pub(crate) struct InspectFlags {
 /// Inspects a data directory or a backup, and prints the report. For a directory, succeeds only if
 /// it has the data of a node, and that node could start from it.
 pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
-    if flags.path == Path::new(STDIN_PATH) || flags.path.is_file() {
+    if flags.path == Path::new(STDIN_PATH)
+        || flags.path.is_file()
+        || backup::is_inherited_pipe(&flags.path)
+    {
         return run_on_backup(flags);
     }
     if flags.path.exists() && !flags.path.is_dir() {
