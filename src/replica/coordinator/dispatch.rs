@@ -308,6 +308,8 @@ fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
         (Permission::Read, R::Watch { .. }) | (Permission::Local, R::Export(ExportStep::Begin)) => {
             true
         }
+        // This may save the last copy of the data, so `can_export_log` has its only conditions.
+        (Permission::Local, R::Export(ExportStep::BeginLocal)) => false,
         (Permission::Read, _) => timing == Timing::Read,
         (Permission::Local, _) => body.properties().route == Route::Given,
         (Permission::Vote | Permission::Campaign | Permission::Relay | Permission::Reveal, _) => {

@@ -27,6 +27,7 @@ mod hostile;
 mod http;
 mod idle;
 mod inspect;
+mod last_copy;
 mod lease_renewals;
 mod loading;
 mod lock_command;

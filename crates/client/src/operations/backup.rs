@@ -15,7 +15,7 @@ use kvstore_protocol::client::{ExportId, ExportStep, RequestBody, ResponseBody};
 use ring::digest::{Context, SHA256};
 
 use super::{AsyncClient, Deadline};
-use crate::core::{Error, Reply};
+use crate::core::{Error, Rejection, Reply};
 
 /// How many times a download may begin. A node cancels a download if all its downloads together
 /// need too much memory.
@@ -30,6 +30,7 @@ type Result<T> = std::result::Result<T, BackupError>;
 #[derive(Clone, Default)]
 pub struct BackupOptions {
     may_replace: bool,
+    is_last_copy: bool,
     on_progress: Option<ProgressCallback>,
 }
 
@@ -38,6 +39,20 @@ impl BackupOptions {
     #[must_use]
     pub fn with_replace(self, may_replace: bool) -> Self {
         Self { may_replace, ..self }
+    }
+
+    /// Sets whether to save the memory of a node that has lost its data directory, instead of taking
+    /// a backup of the cluster. That needs no leader, and any other node refuses it.
+    ///
+    /// **The file lacks the acknowledged writes that this node has not received, and may have writes
+    /// that were never acknowledged.** So use it only for a recovery, and never as a fallback. The
+    /// metrics do not count it as a backup.
+    ///
+    /// The node must be the client's only [endpoint](crate::Options::endpoints). While
+    /// authentication is on, use the certificate of `root`, because a login needs a leader.
+    #[must_use]
+    pub fn with_last_copy(self, is_last_copy: bool) -> Self {
+        Self { is_last_copy, ..self }
     }
 
     /// Calls `callback` before each chunk is written.
@@ -50,7 +65,8 @@ impl BackupOptions {
 impl fmt::Debug for BackupOptions {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = formatter.debug_struct("BackupOptions");
-        fields.field("may_replace", &self.may_replace).finish_non_exhaustive()
+        fields.field("may_replace", &self.may_replace);
+        fields.field("is_last_copy", &self.is_last_copy).finish_non_exhaustive()
     }
 }
 
@@ -110,6 +126,13 @@ pub enum BackupError {
          check their logs"
     )]
     Interrupted,
+    /// The [last copy](BackupOptions::with_last_copy) was requested from this node, which still has
+    /// its data directory.
+    #[error(
+        "node {0} has not lost its data directory: take an ordinary backup, or, if there is no \
+         leader, stop the node and copy its directory"
+    )]
+    HasDirectory(NodeId),
 }
 
 /// One chunk of a backup. The last one is the SHA-256 of all earlier ones.
@@ -183,7 +206,11 @@ impl AsyncClient {
         for attempt in 1..=MAX_ATTEMPTS {
             // If an earlier attempt failed because of a problem of the whole cluster, this request
             // fails too and reports the cause.
-            let first = self.fetch_chunk(ExportStep::Begin).await?;
+            let first = if options.is_last_copy {
+                self.begin_last_copy().await?
+            } else {
+                self.fetch_chunk(ExportStep::Begin).await?
+            };
             let (header, Chunk { export, remaining_bytes, ref bytes }) =
                 (first.header(), first.value);
             // A node serves only a few exports at a time, so release this one even if the download
@@ -212,11 +239,37 @@ impl AsyncClient {
             _ = client.call(RequestBody::Export(ExportStep::End { export }), Some).await;
             DropGuard::dismiss(unreleased);
             saved?;
-            let report_error = client.call(RequestBody::RecordBackup, Some).await.err();
+            let report_error = if options.is_last_copy {
+                None
+            } else {
+                client.call(RequestBody::RecordBackup, Some).await.err()
+            };
             let backup = Backup { index: export.index, bytes: total_bytes, report_error };
             return Ok(header.with_value(backup));
         }
         Err(BackupError::Interrupted)
+    }
+
+    /// Fetches the first chunk from the only endpoint, if that node has lost its data directory.
+    async fn begin_last_copy(&self) -> Result<Reply<Chunk>> {
+        let endpoints = self.shared().lock().driver.dispatcher.endpoints().len();
+        if endpoints != 1 {
+            let message = format!(
+                "the last copy comes from one node, but there are {endpoints} endpoints: give only \
+                 the node that has lost its data directory"
+            );
+            return Err(Rejection::Invalid.error(message).into());
+        }
+        let take = part!(ResponseBody::Status(status) => (status.id, status.leader));
+        let (node, leader) = self.call(RequestBody::Status, take).await?.value;
+        // A node with a leader would reject the export as busy, and so until the deadline.
+        if leader.is_some() {
+            return Err(BackupError::HasDirectory(node));
+        }
+        self.fetch_chunk(ExportStep::BeginLocal).await.map_err(|error| match error {
+            Error::Rejected { reason: Rejection::Malformed, .. } => BackupError::HasDirectory(node),
+            error => error.into(),
+        })
     }
 
     /// Stores one export. A file gets its name only if the download succeeds.
@@ -286,7 +339,7 @@ impl AsyncClient {
         );
         let mut call = self.begin_request(RequestBody::Export(step))?;
         // Only the response has the id with which the export can be released.
-        call.outlives_future = step == ExportStep::Begin;
+        call.outlives_future = step.node().is_none();
         call.result().await?.try_map(take)
     }
 }

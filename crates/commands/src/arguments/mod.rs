@@ -325,6 +325,11 @@ pub(crate) enum ClientCommand {
         /// Replace an existing file, once the new backup is complete
         #[arg(long)]
         force: bool,
+        /// Save the memory of a node that has lost its data directory, and is the only endpoint.
+        /// Needs no leader, so the file may lack acknowledged writes. With authentication, needs
+        /// the certificate of root
+        #[arg(long)]
+        last_copy: bool,
     },
     /// Write the man pages and shell completions
     Generate(GenerateFlags),

@@ -9,9 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kvstore_cli::{ProgressReporter, print_error, with_hint};
 use kvstore_client::unstable::Admin;
-use kvstore_client::{BackupError, BackupOptions, BackupProgress, Client, Reply};
+use kvstore_client::{
+    BackupError, BackupOptions, BackupProgress, Client, Error, Reply, StoreError,
+};
 use kvstore_core::types::LogIndex;
 use kvstore_process::stdout;
+use kvstore_protocol::client::users::AuthError;
 use partial_file::PartialFile;
 
 use crate::Failure;
@@ -26,7 +29,11 @@ pub(crate) enum Target<'a> {
 pub(crate) type Summary = (LogIndex, u64);
 
 /// Downloads a backup while it shows the progress, and returns its summary.
-pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
+pub(crate) fn make(
+    client: &Client,
+    target: &Target<'_>,
+    is_last_copy: bool,
+) -> Result<Reply<Summary>, Failure> {
     if let Target::Stdout = target {
         check_stdout()?;
     }
@@ -41,7 +48,8 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
             }
         }
     });
-    let options = BackupOptions::default().with_progress(move |progress| {
+    let options = BackupOptions::default().with_last_copy(is_last_copy);
+    let options = options.with_progress(move |progress| {
         leftover.set(progress.partial_file.clone());
         let before =
             latest.lock().unwrap_or_else(PoisonError::into_inner).replace(progress.clone());
@@ -63,10 +71,22 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
         },
     };
     let reply = reply.map_err(|error| match error {
+        BackupError::Cluster(Error::Store(StoreError::Auth(AuthError::NoUser))) if is_last_copy => {
+            Failure::LastCopyWithLogin
+        }
         BackupError::Cluster(error) => Failure::Client(error),
         BackupError::InvalidPath(_) => Failure::Place(format!("{error}, or - for standard output")),
         error => Failure::Backup(error),
     })?;
+    if is_last_copy {
+        print_error(format_args!(
+            "kv_client: warning: this copy lacks any acknowledged write that node {} had not \
+             received, and may have writes that were never acknowledged. If other copies or data \
+             directories survive, compare them with `kvstore inspect`, and restore the one with \
+             the highest term, and then the highest index",
+            reply.node
+        ));
+    }
     if let Some(error) = &reply.value.report_error {
         print_error(format_args!(
             "kv_client: note: the backup is complete, but the metrics will not show it: {}",

@@ -148,7 +148,9 @@ impl Runner<'_> {
             ClientCommand::View { .. } | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")
             }
-            ClientCommand::Backup { file, force } => self.backup(file, *force),
+            ClientCommand::Backup { file, force, last_copy } => {
+                self.backup(file, *force, *last_copy)
+            }
             ClientCommand::Transfer { id } => {
                 let to = names::resolve(&self.client, id)?;
                 done(self.output.done(&self.client.transfer_leadership(to)?))
@@ -182,13 +184,21 @@ impl Runner<'_> {
         }
     }
 
-    fn backup(&mut self, file: &OsString, may_replace: bool) -> Result<u8, Failure> {
+    fn backup(
+        &mut self,
+        file: &OsString,
+        may_replace: bool,
+        is_last_copy: bool,
+    ) -> Result<u8, Failure> {
+        if is_last_copy && self.options.user.is_some() {
+            return Err(Failure::LastCopyWithLogin);
+        }
         let target = if self.settings.is_stream(file) {
             Target::Stdout
         } else {
             Target::File { path: Path::new(file), may_replace }
         };
-        match backup::make(&self.client, &target) {
+        match backup::make(&self.client, &target, is_last_copy) {
             // The program that reads the backup closed the pipe, and is expected to print
             // its reason. Print nothing here, but exit with a failure status.
             Err(Failure::BackupOutput(cause)) if cause.kind() == ErrorKind::BrokenPipe => {

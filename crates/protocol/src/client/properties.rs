@@ -169,6 +169,7 @@ impl RequestBody {
             // A download begins with a linearizable read, so that it contains every acknowledged
             // write.
             R::Export(ExportStep::Begin) => (Any, Read, &[Slow], Admin),
+            R::Export(ExportStep::BeginLocal) => (Given, Now, &[Slow], Admin),
             R::Export(_) => (Any, Now, &[Slow], Admin),
             R::RecordBackup => (Any, Now, &[], Admin),
             R::Top { .. } => (Given, Now, &[], Admin),
