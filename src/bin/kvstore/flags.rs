@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use kvstore::NodeTls;
 use kvstore::unstable::server::config::{
     ConfigError, DEFAULT_HOST, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig,
@@ -16,6 +17,7 @@ use kvstore::unstable::server::config::{
 use kvstore::unstable::server::peers::{BootstrapOptions, PeerEntry};
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
+use kvstore_process::log_writer::Format;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_protocol::hello::MAX_ELECTION_MS;
@@ -89,6 +91,10 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
     #[arg(help_heading = "Monitoring")]
     pub(crate) slow_call_ms: u32,
+    /// The form of the log: `console` for text, or `json` for one object on each line.
+    #[arg(long, value_name = "FORMAT", default_value = "console", hide_possible_values = true)]
+    #[arg(value_parser = log_formats(), help_heading = "Monitoring")]
+    pub(crate) log_format: Format,
     /// The options for passwords and tokens
     #[command(flatten, next_help_heading = "Users")]
     pub(crate) users: UserFlags,
@@ -229,6 +235,12 @@ pub(crate) fn describe(error: &ConfigError) -> String {
              {MAX_MEMBERS}"
         ),
     }
+}
+
+/// Returns the parser of `--log-format`, which has the same values as in `kv_etcd`.
+fn log_formats() -> impl TypedValueParser<Value = Format> {
+    PossibleValuesParser::new(["console", "json"])
+        .map(|name| if name == "json" { Format::Json } else { Format::Text })
 }
 
 /// Parses `--heartbeat-ms` and `--election-ms`.

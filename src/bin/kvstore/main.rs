@@ -63,6 +63,10 @@ struct Cli {
     /// option.
     #[arg(long, value_name = "PID", hide = true)]
     ends_with: Option<i32>,
+    /// Notifies systemd only once the node serves. The Debian package needs that to learn when a new
+    /// cluster has formed.
+    #[arg(long, hide = true)]
+    ready_when_serving: bool,
     #[command(subcommand)]
     command: Option<ServerCommand>,
 }
@@ -110,7 +114,7 @@ fn main() -> ExitCode {
         Some(ServerCommand::Probe(flags)) => probe::run(&flags),
         Some(ServerCommand::Generate(flags)) => exit_status(flags.run(command), &invocation),
         None => match cli.node {
-            Some(flags) => node::run(flags, cli.ends_with, &invocation),
+            Some(flags) => node::run(flags, cli.ends_with, cli.ready_when_serving, &invocation),
             None => wrong_usage("--id and --port are required"),
         },
     }

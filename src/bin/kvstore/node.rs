@@ -15,9 +15,11 @@ use kvstore::unstable::server::{StartError, prepare_process};
 use kvstore::{EmbeddedNode, Ending, NodeError, NodeErrorKind};
 use kvstore_cli::Invocation;
 use kvstore_local_cluster::cleanup::end_with;
-use kvstore_process::{allocator, announce_ready, log_writer, memory_limit, pid_one};
+use kvstore_process::log_writer::{self, Format, write_with_timeout};
+use kvstore_process::{allocator, memory_limit, notify_systemd, pid_one, stdout};
 use kvstore_protocol::address;
 use kvstore_storage::{FileDisk, has_joined};
+use log::LevelFilter;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
@@ -35,8 +37,13 @@ const PANIC_STATUS: u8 = 101;
 
 /// Runs a node until it stops, and returns the exit status. The node also exits when the parent
 /// process with the PID `ends_with` does.
-pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> ExitCode {
-    let has_memory_flag = flags.max_memory_bytes.is_some();
+pub(crate) fn run(
+    flags: Flags,
+    ends_with: Option<i32>,
+    is_ready_when_serving: bool,
+    invocation: &Invocation,
+) -> ExitCode {
+    let (has_memory_flag, format) = (flags.max_memory_bytes.is_some(), flags.log_format);
     let config = match flags.into_config(memory_limit::measure_bytes()) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
@@ -49,18 +56,25 @@ pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation)
     // Prepare the process before spawning the log thread, because growing the file descriptor table
     // is much slower once the process has several threads.
     let prepared = prepare_process().map_err(anyhow::Error::from);
-    let log = log_writer::init();
+    let log = log_writer::init_with(LevelFilter::Info, format, true, Vec::new());
     let result = prepared
         .and_then(|()| ends_with.map_or(Ok(()), end_with))
-        .and_then(|()| serve(&config, has_memory_flag));
+        .and_then(|()| serve(&config, has_memory_flag, format, is_ready_when_serving));
     log.flush();
     let Err(error) = result else { return ExitCode::SUCCESS };
-    match error.downcast::<NodeError>() {
+    let error = match error.downcast::<NodeError>() {
         // The logger's hook has already reported the panic.
-        Ok(error) if error.kind() == NodeErrorKind::Panicked => ExitCode::from(PANIC_STATUS),
-        Ok(error) => exit_status(Err(anyhow!(with_advice(error.internal()))), invocation),
-        Err(error) => exit_status(Err(error), invocation),
+        Ok(error) if error.kind() == NodeErrorKind::Panicked => {
+            return ExitCode::from(PANIC_STATUS);
+        }
+        Ok(error) => anyhow!(with_advice(error.internal())),
+        Err(error) => error,
+    };
+    if format == Format::Text {
+        return exit_status(Err(error), invocation);
     }
+    log.report_failure(&invocation.explain(&with_advice(&*error)));
+    ExitCode::FAILURE
 }
 
 /// Returns whether the node stored in `directory` has joined a cluster.
@@ -112,7 +126,12 @@ fn log_warnings(config: &ServerConfig) {
     }
 }
 
-fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
+fn serve(
+    config: &ServerConfig,
+    has_memory_flag: bool,
+    format: Format,
+    is_ready_when_serving: bool,
+) -> anyhow::Result<()> {
     if !has_memory_flag {
         config.memory.follow_system().context("cannot start a thread")?;
     }
@@ -128,11 +147,25 @@ fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
     if listen != bound {
         listen += &format!(" ({bound})");
     }
-    // Do not wait for a leader: on a first start, the operator may start the next node only after
-    // this one.
-    announce_ready(&format!("kvstore: node {id} listening on {listen}, data in {data}"));
-    wait_until_ended(&node, signals)?;
-    Ok(())
+    let line = format!("node {id} listening on {listen}, data in {data}");
+    match format {
+        Format::Text => write_with_timeout(stdout, &format!("kvstore: {line}")),
+        // Collectors merge stdout with the log, so it must have no plain line.
+        Format::Json => log::info!("{line}"),
+    }
+    thread::scope(|scope| {
+        if is_ready_when_serving {
+            // This wait also ends with the node.
+            let notify = || node.wait_until_serving(Duration::MAX).map(|()| notify_systemd());
+            thread::Builder::new().spawn_scoped(scope, notify).context("cannot start a thread")?;
+        } else {
+            // Do not wait for a leader: on a first start, the operator may start the next node only
+            // after this one.
+            notify_systemd();
+        }
+        wait_until_ended(&node, signals)?;
+        Ok(())
+    })
 }
 
 /// Registers the signals that begin a shutdown. A second one exits the process.

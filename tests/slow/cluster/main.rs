@@ -46,6 +46,7 @@ mod recipes;
 mod released;
 mod restores;
 mod second_cluster;
+mod service;
 mod signals;
 mod stale_directories;
 mod suspend;
