@@ -10,11 +10,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use kvstore_cli::{ProgressReporter, print_error, with_hint};
 use kvstore_client::unstable::Admin;
 use kvstore_client::{
-    BackupError, BackupOptions, BackupProgress, Client, Error, Reply, StoreError,
+    AuthError, BackupError, BackupOptions, BackupProgress, Client, Error, Reply, StoreError,
 };
 use kvstore_core::types::LogIndex;
 use kvstore_process::stdout;
-use kvstore_protocol::client::users::AuthError;
 use partial_file::PartialFile;
 
 use crate::Failure;
