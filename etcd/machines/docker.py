@@ -4,10 +4,12 @@ A lab has no registry, so the base images are made here: Debian 12 with a C comp
 crates, and an archive with the two packages that the Dockerfile downloads.
 """
 
+import json
 import re
 
 from guide import adapted, blocks
 from lab import ROOT, fetched, shell, step
+from service import commands
 
 BUILD_TIMEOUT_SECONDS = 3600
 # Takes the place of cargo if the Dockerfile is not to compile. The licence notices still need the
@@ -85,6 +87,25 @@ def replace_etcds_image(machine):
     assert output.endswith("colour\ngreen\n"), output
 
 
+def run_kvstore(machine):
+    """Follows the section of docs/operating/service.md about the image, with a cluster of one."""
+    step("running kvstore from the image")
+    build, start, join = commands("In a container")
+    machine.run(f"cd checkout; {build}", BUILD_TIMEOUT_SECONDS)
+    machine.copy_in(machine.lab.build / "kvstore")
+    client = "docker run --rm --network host --volume /root/node:/node --workdir /node kvstore kv_client"
+    client += " --endpoints 10.0.0.1:9001 --cacert ca.crt --cert root.crt --key root.key --timeout-ms 60000"
+    output = machine.run(f"""
+        ./kvstore certs node root; ./kvstore certs node node-1 10.0.0.1
+        cd node; echo secret >root.password; N=1
+        {adapted(start, ",2=10.0.0.2:9001,3=10.0.0.3:9001", "")}
+        {client} put colour yellow
+        {join}
+        {client} get colour""")
+    assert output.endswith("yellow\n"), output
+    assert [json.loads(line)["msg"] for line in machine.run("docker logs kvstore 2>&1").splitlines()]
+
+
 def docker(lab):
     """Builds the image with Docker, and takes the Compose file through an upgrade, a lost volume and a restore."""
     machine = lab.boot(1)
@@ -109,6 +130,7 @@ def docker(lab):
     operate(machine, "docker compose run --rm client etcdctl put colour red")
     follow(machine, "Restoring a backup")
     replace_etcds_image(machine)
+    run_kvstore(machine)
 
 
 PARTS = [docker]

@@ -1,5 +1,5 @@
 //! Installs the Debian package on machines that run a real systemd, and follows
-//! `etcd/docs/debian.md`.
+//! `etcd/docs/debian.md` and `docs/operating/service.md`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -16,6 +16,7 @@ use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../../docs/debian.md");
+const NODE_GUIDE: &str = include_str!("../../../../docs/operating/service.md");
 const UNITS: &str =
     "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
 /// Runs before each script. A slow machine must not make a request time out, and the machines have
@@ -619,4 +620,121 @@ fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster(
     )?;
     machines.reboot(1)?;
     machines.wait_for_log(1, "kvstore", "waiting for a member of the existing cluster")
+}
+
+/// Boots one machine, and installs `kvstore` as the first of three nodes.
+fn installed_node() -> Result<Machines> {
+    let machines = Machines::boot(1)?;
+    let [distribute, install, _] = blocks(NODE_GUIDE, "Starting a cluster");
+    machines.workstation(distribute.strip_prefix("make deb\n").context("no `make deb`")?)?;
+    machines.run(1, &format!("N=1; cp /mnt/root@10.0.0.1:/* .\n{install}"))?;
+    Ok(machines)
+}
+
+/// Calls the node of [`installed_node`] as `root`.
+const NODE_CLIENT: &str = "kv_client --timeout-ms 60000 --endpoints 10.0.0.1:9001 --cacert \
+     /etc/kvstore/ca.crt --cert /etc/kvstore/root.crt --key /etc/kvstore/root.key";
+/// Turns the node of [`installed_node`] into the only one of its cluster.
+const WITHOUT_PEERS: &str = "sed -i /PEERS/d /etc/kvstore/node.env";
+
+/// Waits until the current process of `kvstore.service` has logged `text`.
+fn wait_for_node_log(machines: &Machines, text: &str) -> Result<()> {
+    let current = "_SYSTEMD_INVOCATION_ID=$(systemctl show -P InvocationID kvstore)";
+    machines.wait_until(1, &format!("journalctl -o cat {current} | grep -F '{text}'"))
+}
+
+#[test]
+fn node_may_bootstrap_until_its_cluster_has_formed_and_never_afterwards() -> Result<()> {
+    const JOINS: &str = "this node was started to join an existing cluster";
+    let machines = installed_node()?;
+    let [_, _, start] = blocks(NODE_GUIDE, "Starting a cluster");
+    machines.run(1, start)?;
+    wait_for_node_log(&machines, "no cluster yet")?;
+    machines.run(1, "systemctl kill --signal KILL kvstore")?;
+    machines.wait_until(1, "systemctl show -P NRestarts kvstore | grep -x 1")?;
+    wait_for_node_log(&machines, "no cluster yet")?;
+    machines.run(1, &format!("test -e /run/kvstore-bootstrap; {WITHOUT_PEERS}"))?;
+
+    // A reboot ends the permission, although the cluster has not formed.
+    machines.reboot(1)?;
+    wait_for_node_log(&machines, JOINS)?;
+    machines.run(1, "touch /run/kvstore-bootstrap; systemctl restart kvstore")?;
+    machines.run(1, &format!("test ! -e /run/kvstore-bootstrap; {NODE_CLIENT} put key value"))?;
+
+    machines.run(
+        1,
+        "systemctl stop kvstore; mv /var/lib/kvstore/{data,aside}
+         echo KVSTORE_NODE_JOIN=false >>/etc/kvstore/node.env; systemctl start --no-block kvstore",
+    )?;
+    wait_for_node_log(&machines, JOINS)
+}
+
+#[test]
+fn timer_backs_a_node_up_and_one_command_restores_it_with_its_settings() -> Result<()> {
+    let machines = installed_node()?;
+    let [back_up] = blocks(NODE_GUIDE, "Taking backups");
+    machines.run(
+        1,
+        &format!(
+            "{WITHOUT_PEERS}; sed -i s/KEEP=7/KEEP=1/ /etc/kvstore/backup.env
+             echo ' KVSTORE_NODE_DATA_DIR = \"/var/lib/kvstore/my data\" ' >>/etc/kvstore/node.env
+             touch /run/kvstore-bootstrap; systemctl start kvstore
+             {back_up}{NODE_CLIENT} put key saved
+             {back_up}{NODE_CLIENT} put key later"
+        ),
+    )?;
+    ensure!(machines.run(1, "ls /var/backups/kvstore")?.lines().count() == 1);
+    let restore = "kvstore-restore /var/backups/kvstore/*.db";
+    machines.check(1, &format!("! {restore} 2>&1"), "kvstore.service is running")?;
+
+    let get = format!("systemctl start kvstore; {NODE_CLIENT} get key");
+    let stop = "systemctl stop kvstore; cd /var/lib/kvstore";
+    let from_backup =
+        format!("{stop}; mv 'my data' old; KVSTORE_NODE_PORT=wrong {restore} >&2; {get}");
+    ensure!(machines.run(1, &from_backup)? == "saved\n");
+    let from_directory = format!("{stop}; rm -r 'my data'; kvstore-restore old >&2; {get}");
+    ensure!(machines.run(1, &from_directory)? == "later\n");
+
+    machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/root.password")?;
+    machines.run(1, "test ! -e /etc/kvstore/node.env; test -d '/var/lib/kvstore/my data'").map(drop)
+}
+
+#[test]
+fn node_and_timer_run_without_tls_only_on_request() -> Result<()> {
+    let machines = installed_node()?;
+    machines.run(1, "rm /etc/kvstore/*.{crt,key}; touch /run/kvstore-bootstrap")?;
+    machines.check_start_fails(1, "kvstore", r"/etc/kvstore/.*\.(crt|key)", "auto-restart")?;
+    machines
+        .run(
+            1,
+            &format!(
+                "{WITHOUT_PEERS}; echo KVSTORE_NODE_INSECURE=true >>/etc/kvstore/node.env
+                 echo KVSTORE_USER=root:$(cat /etc/kvstore/root.password) >>/etc/kvstore/backup.env
+                 systemctl start kvstore; systemctl start kvstore-backup
+                 kvstore inspect /var/backups/kvstore/*.db"
+            ),
+        )
+        .map(drop)
+}
+
+#[test]
+fn node_settings_never_replace_a_member_of_kv_etcd_by_an_empty_node() -> Result<()> {
+    let machines = installed_alone()?;
+    machines.run(
+        1,
+        "touch /run/kvstore-bootstrap; systemctl start kvstore; systemctl stop kvstore
+         cp /usr/share/doc/kvstore/examples/node.env /etc/kvstore",
+    )?;
+    for unit in ["kvstore", "kvstore-backup"] {
+        machines.check_start_fails(1, unit, "both .*node.env.* have settings", "failed")?;
+    }
+    machines.run(
+        1,
+        "cd /etc/kvstore; sed -i 's/^/#/' member.env; sed -i /PEERS/d node.env
+         cp -p member.crt node-1.crt; cp -p member.key node-1.key; echo secret >root.password
+         touch /run/kvstore-bootstrap",
+    )?;
+    machines.check_start_fails(1, "kvstore", "is a data directory of kv_etcd", "auto-restart")?;
+    machines.run(1, "echo 'export RUST_LOG=warn' >>/etc/kvstore/node.env")?;
+    machines.check_start_fails(1, "kvstore", "node.env, line .* ignores .export", "failed")
 }
