@@ -5,6 +5,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_process::LineLimit;
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::journal::{Action, Fact, VacancyCause};
 use kvstore_raft::{Cause, Log, Raft, RaftEvent, StepDown};
 
@@ -173,17 +174,7 @@ impl EventLog {
                     log::info!("new leader id={leader} port={port} term={term}{name}");
                 }
                 RaftEvent::SteppingDown { from, to, cause } => {
-                    let cause = match cause {
-                        StepDown::HigherTerm => "higher term".to_owned(),
-                        StepDown::Transfer(to) => {
-                            format!("transfer to node {}", names.label(to.id))
-                        }
-                        StepDown::NoQuorum { responding, others } => {
-                            format!("no quorum: {}", describe_contact(responding, others))
-                        }
-                        StepDown::HungDisk(_) => "hung disk".to_owned(),
-                        StepDown::Withdrawn => "lost data directory".to_owned(),
-                    };
+                    let cause = describe_step_down(cause, names);
                     log::info!(
                         "stepping down id={id} port={port} term={from} new_term={to} \
                          cause=\"{cause}\"{name}"
@@ -214,5 +205,19 @@ impl EventLog {
             let term = self.written_term;
             log::info!("first write committed term={term} index={index}: {kind}");
         }
+    }
+}
+
+fn describe_step_down(cause: StepDown, names: &MemberNames) -> String {
+    match cause {
+        StepDown::HigherTerm => "higher term".to_owned(),
+        StepDown::Transfer(to) => {
+            format!("transfer to node {}", names.label(to.id))
+        }
+        StepDown::NoQuorum { responding, others } => {
+            format!("no quorum: {}", describe_contact(responding, others))
+        }
+        StepDown::HungDisk(_) => "hung disk".to_owned(),
+        StepDown::Withdrawn => "lost data directory".to_owned(),
     }
 }

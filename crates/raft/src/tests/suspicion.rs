@@ -28,7 +28,7 @@ fn led_for(voters: u64, age: Duration) -> Cluster {
 
 /// Returns a cluster of `voters` whose followers have measured their leader.
 fn measured(voters: u64) -> Cluster {
- led_for(voters, millis(600))
+    led_for(voters, millis(600))
 }
 
 fn set_waiting(cluster: &mut Cluster, nodes: &[NodeId], waiting: Waiting) {
