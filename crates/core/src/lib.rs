@@ -11,7 +11,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod queue;
-pub mod recent_max;
 pub mod time;
 pub mod types;
 pub mod worker;

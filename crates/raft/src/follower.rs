@@ -471,6 +471,8 @@ impl Follower {
         }
         let Some(index) = message.read_index else { return self.forget_leader(core) };
         core.time_response(now, message.request);
+        core.suspicion.on_sign_of_life(now);
+        self.undecided_until = None;
         // A read index is committed, and a local entry of this term is the leader's. A heartbeat
         // would report the commit only after this node has synced and acknowledged the entry.
         if core.log.term_at(index) == Some(core.term()) {

@@ -14,7 +14,7 @@ use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use kvstore_wire::raft::{
     AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse,
-    Message, ReadIndexResponse,
+    Message,
 };
 
 /// The largest amount by which a message's term may exceed the local term. No correct node is
@@ -221,9 +221,11 @@ impl Raft {
                 | Message::Heartbeat(_)
                 | Message::InstallSnapshot(_)
                 | Message::TimeoutNow(_)
-                | Message::ReadIndexResponse(ReadIndexResponse { read_index: Some(_), .. })
         );
-        if is_leader_message && !self.follow(now, from) {
+        // A late response to a probe restores a leader that this node has just given up on.
+        let is_late_response = self.leader().is_none()
+            && matches!(message, Message::ReadIndexResponse(m) if m.read_index.is_some());
+        if (is_leader_message || is_late_response) && !self.follow(now, from) {
             self.core.violation(from, "a claim to lead a term that already has a leader");
             return Transition::Stay;
         }

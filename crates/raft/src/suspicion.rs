@@ -27,8 +27,7 @@
 use super::core::Core;
 use super::node::Raft;
 use super::ready::RaftEvent;
-use kvstore_core::recent_max::RecentMax;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, RecentMax};
 use kvstore_core::types::Term;
 use kvstore_wire::entry::Member;
 

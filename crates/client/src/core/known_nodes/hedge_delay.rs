@@ -13,8 +13,7 @@
 //! write in doubt. If it is for the leader, the client instead sends a *leader probe* after half of
 //! the delay, and hedges that after the other half.
 
-use kvstore_core::recent_max::RecentMax;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, RecentMax};
 use kvstore_wire::raft::DEFAULT_ELECTION_TIMEOUTS;
 
 use super::KnownNodes;
