@@ -115,6 +115,11 @@ impl ElectionTimer {
         self.deadline = self.deadline.max(until);
     }
 
+    /// Adds the time by which the election timeout has grown since the timer was started.
+    pub(super) fn extend(&mut self, by: Duration) {
+        self.deadline += by;
+    }
+
     /// Moves the deadline to `at`, unless it is earlier already.
     fn bring_forward(&mut self, at: Instant) {
         self.deadline = self.deadline.min(at);

@@ -333,7 +333,13 @@ impl Raft {
         self.core.outbox.release();
         let took = self.core.latency.pending(now);
         self.core.latency.end(now, mark.last.index);
+        let timeout_before = self.core.election_min();
         self.core.timeouts.on_write(&self.core.config, took.min(self.core.latency.typical()), now);
+        if let Role::Follower(follower) = &mut self.role
+            && follower.leader().is_some()
+        {
+            follower.timer.extend(self.core.election_min().saturating_sub(timeout_before));
+        }
         let has_voted = before != mark.hard_state && mark.hard_state.voted_for.is_some();
         let transition = match &mut self.role {
             Role::Candidate(candidate) if self.core.is_hard_state_durable() => {

@@ -401,7 +401,8 @@ fn brief_silence_of_the_leader_causes_no_election_while_elections_are_slow() {
     }
     world.cut_off.insert(0);
     world.wait(1_000);
-    assert_eq!((world.node(0).raft().is_leader(), world.node(1).raft().term()), (true, Term(1)));
+    assert!(world.node(0).raft().is_leader());
+    assert_eq!([1, 2].map(|follower| world.node(follower).raft().term()), [Term(1); 2]);
 }
 
 /// Returns a cluster of one voter with a fast disk and one new member, which has not received any
