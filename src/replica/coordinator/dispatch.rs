@@ -237,9 +237,7 @@ impl Replica {
             R::LogIn { .. } | R::HashPassword { .. } => {
                 return self.authentication.passwords.push(pending);
             }
-            R::Users(query) => {
-                ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
-            }
+            R::Users(ref query) => ResponseBody::Users(self.authorizer().report(&pending, query)?),
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
     }

@@ -21,7 +21,7 @@
 
 use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
-use kvstore_protocol::client::users::{AuthError, Author};
+use kvstore_protocol::client::users::{AuthError, Author, UserQuery, UserReport};
 use kvstore_protocol::client::{RequestBody, RequestError, RequestResult};
 use kvstore_raft::Raft;
 use kvstore_store::StateMachine;
@@ -147,6 +147,22 @@ impl Authorizer<'_> {
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
             Err(error) => Err(error),
             Ok(()) => Ok(false),
+        }
+    }
+
+    /// Responds to the `query` of a request that has been authorized.
+    pub(crate) fn report(
+        &self,
+        pending: &PendingRequest,
+        query: &UserQuery,
+    ) -> Result<UserReport, AuthError> {
+        let needs_root = pending.request.options.requester.needs_root;
+        match (query, &pending.author) {
+            // This shows a client, before it turns authentication on, whether it would be root.
+            (UserQuery::Caller, Author::Name(name)) if needs_root => {
+                Ok(UserReport::Names(vec![name.clone()]))
+            }
+            (_, author) => self.state.users().report(author, query),
         }
     }
 }

@@ -655,3 +655,19 @@ fn certificate_of_root_turns_authentication_on_without_any_password() -> Result<
     assert_verdict(&kv("observer", "get app/a")?, Some(AuthError::Denied));
     Ok(())
 }
+
+#[test]
+fn certificate_that_names_no_user_does_not_turn_authentication_on() -> Result<()> {
+    let files = TempDir::new()?;
+    certify(files.path())?;
+    let mut options = listen_options(files.path(), "node-1");
+    options.retain(|option| option != "--client-cert-auth");
+    let mut cluster = prepared_with(1, &Vec::from_iter(options.iter().map(String::as_str)))?;
+    cluster.start(0)?;
+    let kv = |words: &str| kv_as(&cluster, files.path(), ROOT, words);
+    let refused = kv("auth enable")?;
+    ensure!(refused.status == 2 && refused.stderr.contains("give a root password"), "{refused:?}");
+    assert_eq!(kv("auth status")?.text(), "authentication is off\n");
+    assert_eq!(kv("user list")?.text(), "");
+    Ok(())
+}

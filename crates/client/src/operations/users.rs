@@ -1,7 +1,8 @@
 //! Users, roles, their grants, and the switch that turns authentication on.
 
 use kvstore_protocol::client::users::{
-    Access, AuthError, Grant, ROOT, Secret, UserChange, UserQuery, UserReport, is_valid_name,
+    Access, AuthError, Grant, Proof, ROOT, Requester, Secret, UserChange, UserQuery, UserReport,
+    is_valid_name,
 };
 use kvstore_protocol::client::{KeyRange, Operation, RequestBody, ResponseBody, StoreError};
 
@@ -180,11 +181,12 @@ impl AsyncClient {
     ///
     /// The call first gives the user `root` its role. With `root_password`, it replaces that user
     /// by one that has this password. Without it, the client's certificate must be for `root`, and
-    /// the nodes must take their users from certificates.
+    /// the nodes must take their users from certificates. Nodes of release 0.5 cannot confirm that,
+    /// so they need the password.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if there is neither a password nor such a certificate, because no
-    /// client could then administer the cluster.
+    /// [`Rejection::Invalid`], before any change, if there is neither a password nor such a
+    /// certificate, because no client could then administer the cluster.
     pub async fn enable_auth(&self, root_password: Option<&[u8]>) -> Result<Reply<bool>> {
         let is_enabled = self.is_auth_enabled().await?;
         if is_enabled.value {
@@ -196,11 +198,10 @@ impl AsyncClient {
             except(AuthError::UserNotFound, self.delete_user(ROOT).await)?;
             self.change_users(UserChange::AddUser(ROOT.into(), Some(hash))).await?;
         } else {
-            let certified_name = self.shared().lock().driver.certified_name();
-            if certified_name.as_deref() != Some(ROOT) {
+            if !self.is_certified_as_root().await? {
                 return Err(Rejection::Invalid.error(
                     "no client could administer the cluster afterwards: give a root password, or \
-                     use a certificate for root",
+                     use a certificate for root with nodes that have --client-cert-auth",
                 ));
             }
             except(AuthError::UserExists, self.add_user(ROOT, None).await)?;
@@ -208,6 +209,18 @@ impl AsyncClient {
         except(AuthError::RoleExists, self.add_role(ROOT).await)?;
         self.grant_role(ROOT, ROOT).await?;
         Ok(self.change_users(UserChange::Enable).await?.with_value(true))
+    }
+
+    /// Asks a node whether it would take the client's certificate as the user `root`.
+    async fn is_certified_as_root(&self) -> Result<bool> {
+        let call = self.begin(|driver, now, deadline| {
+            let proof = driver.certified_name().map(Proof::Certificate);
+            let call = driver.request(now, deadline, RequestBody::Users(UserQuery::Caller))?;
+            driver.dispatcher.forward(call, Requester { proof, needs_root: true });
+            Ok(call)
+        })?;
+        let take = part!(ResponseBody::Users(UserReport::Names(names)) => names);
+        Ok(call.result().await?.try_map(take)?.value == [ROOT])
     }
 
     /// Turns authentication off, and ends all logins. The users and roles remain. A node that has a

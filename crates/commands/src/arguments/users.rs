@@ -144,7 +144,7 @@ pub(crate) enum AuthCommand {
     ///
     /// Add the applications' users first, or they are locked out. Sets the password of root to that
     /// from --password-stdin or from `--user root`. Otherwise it asks for one, unless your
-    /// certificate is for root. The nodes then need --client-cert-auth.
+    /// certificate is for root. It then refuses unless the nodes have --client-cert-auth.
     Enable {
         /// Read the new password of root from standard input
         #[arg(long)]

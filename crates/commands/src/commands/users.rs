@@ -126,16 +126,6 @@ impl Runner<'_> {
                 _ => Some(password::read_new(ROOT, false)?),
             };
             reply = self.client.enable_auth(password.as_ref().map(Secret::expose))?;
-            // A node shows only now whether it takes users from certificates.
-            if password.is_none()
-                && let Err(Error::Store(StoreError::Auth(AuthError::Denied))) = self.client.whoami()
-            {
-                print_error(
-                    "kv_client: warning: the nodes do not take your certificate as the user root. \
-                     Restart them with --client-cert-auth, or one with --root-password-file and \
-                     --reset-root-password",
-                );
-            }
         }
         let words = if reply.value { "OK" } else { "OK (it was on, and no password has changed)" };
         done(self.output.print_result(&reply, json!({ "changed": reply.value }), words))

@@ -211,7 +211,8 @@ pub enum UserQuery {
     /// Requests whether authentication is on, as a [`UserReport::Switch`].
     Switch,
     /// Lists the name of the request's user, or nothing if authentication is off. Every user may
-    /// ask.
+    /// ask. With [`Requester::needs_root`], it lists the name of a [`Proof::Certificate`] even while
+    /// authentication is off. That name is empty if the node does not accept it.
     Caller,
     /// Lists the names of all users.
     Users,
