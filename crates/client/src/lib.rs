@@ -41,6 +41,7 @@
 //! | read without a leader, possibly out of date | [`Client::with_consistency`] |
 //! | change one key by a function of its value | [`Client::update`], [`Client::try_update`] |
 //! | change several keys atomically | [`Client::txn`] |
+//! | import a configuration, or undo a change | [`Client::plan_import`], [`Client::plan_revert`], [`Client::plan_revert_to`], and then [`Client::replace`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
 //! | keep a local copy of some keys current | [`Client::mirror`] |
@@ -131,6 +132,7 @@ pub use self::core::{
 };
 pub use self::operations::{
     AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher,
-    Backup, BackupError, BackupOptions, BackupProgress, Comparison, Consistency, Deadline, Member,
-    MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot, Options, PendingChange, Update,
+    Backup, BackupError, BackupOptions, BackupProgress, Comparison, Consistency, Deadline,
+    KeyChange, Member, MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot, Options,
+    PendingChange, Replacement, Update,
 };

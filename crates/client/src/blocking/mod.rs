@@ -19,7 +19,7 @@ pub use self::handles::{Lease, Lock, Mirror, Observer, Scan, Watcher};
 use super::core::{Error, Reply, Result, WatchOptions, WriteId};
 use super::operations::{
     AsyncClient, Backup, BackupError, BackupOptions, Comparison, Consistency, Deadline,
-    Destination, MemberChange, Members, Options, PendingChange, Update,
+    Destination, KeyChange, MemberChange, Members, Options, PendingChange, Replacement, Update,
 };
 use super::shared::Mode;
 
@@ -120,6 +120,19 @@ impl Client {
         fn delete_range(keys: KeyRange) -> u64;
         /// Runs `txn` atomically.
         fn txn(txn: Txn) -> TxnResult;
+        /// Returns the changes that would store `pairs`, and with `prune` delete the other keys with
+        /// `prefix`.
+        fn plan_import(
+            prefix: impl AsRef<[u8]>,
+            pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
+            prune: bool
+        ) -> Replacement;
+        /// Returns the changes that would undo what `revision` did to the keys with `prefix`.
+        fn plan_revert(prefix: impl AsRef<[u8]>, revision: Revision, resume: bool) -> Replacement;
+        /// Returns the changes that would make the keys with `prefix` what they were after `revision`.
+        fn plan_revert_to(prefix: impl AsRef<[u8]>, revision: Revision) -> Replacement;
+        /// Applies planned `changes` as one revision, unless one of their keys has changed.
+        fn replace(changes: &[KeyChange]) -> ();
         /// Drops the history below `revision`.
         fn compact(revision: Revision) -> ();
         /// Returns the oldest revision, and the size and age of the history.

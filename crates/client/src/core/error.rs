@@ -246,6 +246,9 @@ pub enum Rejection {
     NotANumber,
     /// The value or the sum of an addition does not fit into an `i64`.
     Overflow,
+    /// A key of a [`Replacement`](crate::Replacement) has changed since it was planned, or since the
+    /// revision to revert.
+    Mismatch,
 }
 
 impl Rejection {
@@ -253,6 +256,7 @@ impl Rejection {
     fn prefix(self) -> &'static str {
         match self {
             Self::Invalid | Self::Members | Self::NotANumber | Self::Overflow => "",
+            Self::Mismatch => "mismatch: ",
             Self::TooLarge => "too large: ",
             Self::NoCluster => "no cluster yet: ",
             Self::Busy => "busy: ",
@@ -314,6 +318,7 @@ impl Error {
                 Rejection::Members => "members",
                 Rejection::NotANumber => "not_a_number",
                 Rejection::Overflow => "overflow",
+                Rejection::Mismatch => "mismatch",
             },
             // These two errors share one name, because scripts depend on it.
             Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",
@@ -457,6 +462,7 @@ mod tests {
                 false,
             ),
             (Rejection::Members, "members", "why", false),
+            (Rejection::Mismatch, "mismatch", "mismatch: why", false),
         ] {
             let error = reason.error("why");
             assert_eq!(

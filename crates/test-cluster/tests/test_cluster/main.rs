@@ -1,9 +1,10 @@
-//! Tests the test cluster, and with it the client's mirrors, updates and operations.
+//! Tests the test cluster, and with it the client's mirrors, updates, replacements and operations.
 
 mod add;
 mod faults;
 mod mirror;
 mod operations;
+mod replacement;
 mod update;
 
 use std::time::Duration;
