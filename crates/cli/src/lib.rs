@@ -40,7 +40,7 @@ pub use generate::GenerateFlags;
 use kvstore_process::stderr;
 pub use kvstore_protocol::address::{Scheme, hide_passwords};
 pub use progress::ProgressReporter;
-pub use text_file::read_text;
+pub use text_file::{decode_text, read_text};
 #[cfg(feature = "programs")]
 pub use tls::{DialFlags, ListenFlags};
 #[cfg(feature = "programs")]

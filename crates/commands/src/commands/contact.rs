@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use kvstore_cli::print_error;
 
+/// How often an idle command checks whether a node is serving its watch.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command may be without contact before it says so. An ordinary failover is much
 /// shorter.
 pub(super) const REPORT_AFTER: Duration = Duration::from_secs(3);

@@ -16,7 +16,7 @@ use kvstore_process::stdout;
 use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
 
-use super::contact::{Contact, REPORT_AFTER};
+use super::contact::{CHECK_INTERVAL, Contact, REPORT_AFTER};
 use super::{DONE, NO, Runner, done, ended};
 use crate::Failure;
 use crate::arguments::bytes;
@@ -24,9 +24,6 @@ use crate::arguments::coordination::{
     ElectArguments, LeaseCommand, LockArguments, TxnArguments, WatchArguments,
 };
 use crate::lock::{self, Claim};
-
-/// How often an idle `watch` checks whether a node is serving it.
-const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
@@ -101,7 +98,7 @@ impl Runner<'_> {
         exit_with_reader()?;
         let mut contact = Contact::default();
         loop {
-            let changes = watcher.next_timeout(CONTACT_CHECK_INTERVAL)?;
+            let changes = watcher.next_timeout(CHECK_INTERVAL)?;
             contact.update(Instant::now(), watcher.is_connected());
             for event in changes.into_iter().flat_map(|changes| changes.events) {
                 remaining -= 1;
