@@ -29,6 +29,14 @@ Examples:
   kv_client get --prefix app/
   kv_client lock job -- ./nightly.sh";
 
+/// The commands for operators, by topic. `-h` only names them, so that it fits on a screen.
+const OPERATOR_COMMANDS: [(&str, &[&str]); 4] = [
+    ("Cluster", &["member", "transfer", "top", "events", "view"]),
+    ("Storage", &["backup", "snapshot", "history", "compact", "session"]),
+    ("Access", &["user", "role", "auth", "whoami"]),
+    ("Tools", &["bench", "generate"]),
+];
+
 /// The end of `--help`. Each paragraph is one line, which clap wraps.
 const DETAILS: &str = "\
 Exit status:
@@ -242,7 +250,10 @@ fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
         Ok(matches) => return Ok(matches),
         Err(error) => error,
     };
-    let command = Arguments::command();
+    let mut command = Arguments::command();
+    if words.iter().any(|word| word == "-h") {
+        command = with_short_help(command);
+    }
     operands::parse(&command, words).map_err(|error| {
         let advice = habits::advice(&first, words, &command).filter(|_| error.use_stderr());
         let surplus = || {
@@ -254,6 +265,19 @@ fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
         };
         advice.or_else(|| operands::is_surplus(&error, words).then(surplus)).map_or(error, invalid)
     })
+}
+
+/// Moves the [`OPERATOR_COMMANDS`] from the help's list of commands to one line for each topic. clap
+/// cannot group subcommands, or hide them only from the short help.
+fn with_short_help(mut command: clap::Command) -> clap::Command {
+    let mut groups = "Commands for operators, which --help describes:\n".to_owned();
+    for (topic, names) in OPERATOR_COMMANDS {
+        groups += &format!("  {topic:<9} {}\n", names.join(", "));
+        for name in names {
+            command = command.mut_subcommand(*name, |subcommand| subcommand.hide(true));
+        }
+    }
+    command.after_help(format!("{groups}\n{EXAMPLES}"))
 }
 
 /// Parses a timeout such as `2s`, which must be in [`TIMEOUT_RANGE_MS`].
@@ -347,6 +371,20 @@ mod tests {
         ] {
             let error = read(&format!("kv_client|{line}"), Some("1")).unwrap_err();
             assert!(error.starts_with(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn short_help_names_every_command_and_long_help_describes_it() {
+        let help = |flag: &str| parse(&["kv", flag].map(OsString::from)).unwrap_err().to_string();
+        let (short, long) = (help("-h"), help("--help"));
+        assert!(
+            short.contains("Commands for operators") && !short.contains("\n  bench "),
+            "{short}"
+        );
+        for name in Arguments::command().get_subcommands().map(clap::Command::get_name) {
+            assert!(short.contains(&format!(" {name}")), "{name}: {short}");
+            assert!(long.contains(&format!("\n  {name} ")), "{name}: {long}");
         }
     }
 
