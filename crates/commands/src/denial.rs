@@ -55,11 +55,21 @@ fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<Stri
             None => ("write", keys(key, false).to_string()),
         },
         C::Get { key, prefix, .. } => ("read", keys(key, *prefix).to_string()),
+        C::Delete { key, dry_run: true, .. } => {
+            ("read", keys(&key.clone().unwrap_or_default(), true).to_string())
+        }
         C::Delete { key: Some(key), prefix, .. } => ("write", keys(key, *prefix).to_string()),
         C::Delete { key: None, .. } => ("write", "all keys".to_owned()),
         C::Cas(cas) => (BOTH, keys(&cas.key, false).to_string()),
         C::Add { key, .. } => (BOTH, keys(key, false).to_string()),
         C::Scan(scan) => ("read", keys(&scan.prefix, true).to_string()),
+        C::Export(export) => ("read", keys(&export.prefix, true).to_string()),
+        C::Follow(follow) => ("read", keys(&follow.prefix, true).to_string()),
+        C::Import(import) => (BOTH, keys(&import.prefix, true).to_string()),
+        C::Revert(revert) => match &revert.prefix {
+            Some(prefix) => (BOTH, keys(prefix, true).to_string()),
+            None => (BOTH, "all keys, unless --prefix limits the revert".to_owned()),
+        },
         C::Watch(watch) => ("read", keys(&watch.key, watch.prefix).to_string()),
         C::Du { prefix, .. } | C::Locks { prefix: Some(prefix) } => {
             ("read", keys(prefix, true).to_string())
@@ -122,6 +132,9 @@ mod tests {
             ("cas|a|secret|secret", r#"read and write permission for the key "a""#),
             ("get|a/|--prefix", r#"read permission for the prefix "a/""#),
             ("watch|a\n", r#"read permission for the key "a\n""#),
+            ("import|a/|file", r#"read and write permission for the prefix "a/""#),
+            ("revert|7|--prefix|a/", r#"read and write permission for the prefix "a/""#),
+            ("follow|a/|--|true", r#"read permission for the prefix "a/""#),
             ("du", "read permission for all keys"),
             ("lock|job|--|true", r#"read and write permission for the prefix "job/""#),
             ("elect|job|--observe", r#"read permission for the prefix "job/""#),

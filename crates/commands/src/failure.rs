@@ -43,6 +43,16 @@ pub(crate) enum Failure {
         /// The error of the put.
         error: Error,
     },
+    /// The user has not agreed to the preview of `import` or `revert`.
+    #[error("nothing was changed, because the answer was not yes")]
+    Declined,
+    /// `import` or `revert` failed after some of its transactions, or with an unknown outcome.
+    #[error(
+        "{}. At least {applied} of the {total} changes were applied, and it is safe to repeat the \
+         command",
+        with_hint(.error)
+    )]
+    Unfinished { applied: usize, total: usize, error: Error },
     /// `lock --no-wait` or `--wait` found the lock with this name held.
     #[error("the lock {0} is held, so the command was not run")]
     LockHeld(String),

@@ -59,7 +59,8 @@ the form library:<32 hex digits> belongs to an ephemeral session, which the clus
 minutes after its last write. Any other id names a session that is kept until `session close`.
 
 Arguments after `--` are taken literally: kv_client put -- -k - stores a dash. Put `--` before \
-keys and values that come from variables. In `lock` and `elect`, `--` starts the command instead.
+keys and values that come from variables. In `lock`, `elect` and `follow`, `--` starts the command \
+instead.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
 of those names. For the variables of etcdctl, see etcd/docs/kv-etcd.md.";
@@ -520,6 +521,17 @@ mod tests {
             "get|k|--stale|--revision|2",
             "--client-id|c|--seq|1|lock|job|--|true",
             "lock|job",
+            "follow|app/",
+            "delete|k|--dry-run",
+            "scan|--shallow|--count",
+            "scan|--shallow|--separator|",
+            "revert",
+            "revert|--to|7",
+            "revert|--prefix|app/",
+            "revert|7|--prefix|",
+            "revert|7|--prefix|app/|--to|6",
+            "revert|--prefix|app/|--to|10m",
+            "--client-id|c|--seq|1|revert|7",
             "elect|primary|--|true",
             "elect|primary|a",
             "elect|primary|a|--observe",

@@ -3,6 +3,7 @@
 //! Keys, values and client ids are raw bytes, so they need not be valid UTF-8. An operand with
 //! `allow_negative_numbers` is data, and `kv_client` accepts it with any other leading dash too.
 
+pub(crate) mod configuration;
 pub(crate) mod coordination;
 mod since;
 pub(crate) mod txn;
@@ -13,6 +14,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use configuration::{ExportArguments, FollowArguments, ImportArguments, RevertArguments};
 use coordination::{
     ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments,
 };
@@ -73,6 +75,10 @@ impl CommandArguments {
                 | ClientCommand::Cas(_)
                 | ClientCommand::Add { .. }
                 | ClientCommand::Scan(_)
+                | ClientCommand::Export(_)
+                | ClientCommand::Import(_)
+                | ClientCommand::Revert(_)
+                | ClientCommand::Follow(_)
                 | ClientCommand::Txn(_)
                 | ClientCommand::Watch(_)
                 | ClientCommand::Lock(_)
@@ -94,6 +100,19 @@ impl CommandArguments {
             // An unset variable in a script must not widen the delete to the whole store.
             ClientCommand::Delete { key: Some(key), prefix: true, .. } if key.is_empty() => {
                 Some("the prefix is empty: give one, or run `delete --all` to delete every key")
+            }
+            ClientCommand::Delete { prefix: false, all: false, dry_run: true, .. } => {
+                Some("--dry-run needs --prefix or --all")
+            }
+            ClientCommand::Revert(RevertArguments { prefix: Some(prefix), .. })
+                if prefix.is_empty() =>
+            {
+                Some("the prefix is empty: give the one to revert")
+            }
+            ClientCommand::Scan(Scan { separator: Some(separator), .. })
+                if separator.is_empty() =>
+            {
+                Some("the separator is empty: give one, such as /")
             }
             ClientCommand::Txn(txn) if txn.is_empty() => {
                 Some("txn needs --if, --then or --else, and does not read standard input")
@@ -154,6 +173,9 @@ pub(crate) enum ClientCommand {
         /// Delete every key in the store at one revision, and print how many there were
         #[arg(long, conflicts_with_all = ["key", "prefix"])]
         all: bool,
+        /// Only print the keys that --prefix or --all would delete
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Compare and set a key
     ///
@@ -182,6 +204,28 @@ pub(crate) enum ClientCommand {
     /// Prints one tab-separated pair per line. A key or value that is not printable text is quoted
     /// as in bash: $'two\nlines'
     Scan(Scan),
+    /// Print the keys with a prefix as a JSON object
+    ///
+    /// All keys come from one revision, and those with a lease are left out. A key or value that is
+    /// not text is quoted as in `scan`.
+    Export(ExportArguments),
+    /// Write the keys of a JSON file as one revision
+    ///
+    /// Prints the difference, and asks before it applies it. Skips the keys that are unchanged, and
+    /// those that have a lease. Exits with 1 if one of the keys to write has changed meanwhile.
+    Import(ImportArguments),
+    /// Undo a revision, or put a prefix back to an earlier one
+    ///
+    /// Prints the difference, and asks before it applies it as one new revision. Skips the keys that
+    /// have or had a lease. Exits with 1 if one of the keys to write has changed meanwhile.
+    #[command(override_usage = "kv_client revert REVISION [--prefix PREFIX] [OPTIONS]\n       \
+                                kv_client revert --prefix PREFIX --to REVISION [OPTIONS]")]
+    Revert(RevertArguments),
+    /// Run a command now, and after each change under a prefix
+    ///
+    /// Its standard input has the keys as `export` prints them, and also those with a lease. Runs never
+    /// overlap, and a failed one is retried.
+    Follow(FollowArguments),
     /// Run a transaction
     ///
     /// Atomically checks conditions, and then runs one of two lists of operations. Exits with 0 if
@@ -364,6 +408,12 @@ pub(crate) struct Scan {
     /// Print only the number of keys with this prefix, regardless of --limit
     #[arg(long)]
     pub(crate) count: bool,
+    /// List one level, like a directory: print each folder once, instead of the keys in it
+    #[arg(long, conflicts_with = "count")]
+    pub(crate) shallow: bool,
+    /// The text that ends a folder's name for --shallow [default: /]
+    #[arg(long, value_name = "TEXT", requires = "shallow")]
+    pub(crate) separator: Option<String>,
 }
 
 /// The arguments of `cas`.

@@ -114,6 +114,13 @@ fn operation(mut text: Scanner<'_>, decode: DecodeKey<'_>) -> Result<Op, String>
     }
 }
 
+/// Returns the bytes that `text` stands for, which starts with `$'`.
+pub(crate) fn unquote(text: &[u8]) -> Result<Vec<u8>, &'static str> {
+    let (mut scanner, mut bytes) = (Scanner(&text[1..]), Vec::new());
+    scanner.dollar_quoted(&mut bytes)?;
+    if scanner.0.is_empty() { Ok(bytes) } else { Err("text follows the closing quote of $'...'") }
+}
+
 /// The text that has not been parsed yet. Whitespace before each token is skipped.
 struct Scanner<'a>(&'a [u8]);
 

@@ -3,7 +3,9 @@
 
 mod contact;
 mod coordination;
+mod follow;
 mod inspection;
+mod replacement;
 mod top;
 mod users;
 
@@ -31,6 +33,7 @@ use crate::arguments::{
     Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
 use crate::backup::{self, Target};
+use crate::listing::Listing;
 use crate::newcomer::Newcomer;
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
@@ -124,11 +127,17 @@ impl Runner<'_> {
                 self.get(key, *stale, *raw, *revision)
             }
             ClientCommand::Delete { key: Some(key), prefix: false, .. } => self.delete(key),
-            ClientCommand::Delete { key: Some(key), prefix: true, .. } => self.delete_prefix(key),
-            ClientCommand::Delete { key: None, .. } => self.delete_prefix(&OsString::new()),
+            ClientCommand::Delete { key, dry_run, .. } => {
+                self.delete_prefix(&key.clone().unwrap_or_default(), *dry_run)
+            }
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
             ClientCommand::Add { key, amount, ttl } => self.add(key, *amount, *ttl),
+            ClientCommand::Scan(scan) if scan.shallow => self.list_level(scan),
             ClientCommand::Scan(scan) => self.scan(scan),
+            ClientCommand::Export(export) => self.export(export),
+            ClientCommand::Import(import) => self.import(import),
+            ClientCommand::Revert(revert) => self.revert(revert),
+            ClientCommand::Follow(follow) => self.follow(follow),
             ClientCommand::Txn(txn) => self.txn(txn),
             ClientCommand::Watch(watch) => self.watch(watch),
             ClientCommand::Lease(command) => self.lease(command),
@@ -339,14 +348,37 @@ impl Runner<'_> {
         }
     }
 
-    fn delete_prefix(&mut self, prefix: &OsString) -> Result<u8, Failure> {
-        let keys = KeyRange::prefix(self.settings.name(prefix)?);
+    fn delete_prefix(&mut self, prefix: &OsString, is_dry_run: bool) -> Result<u8, Failure> {
+        let prefix = self.settings.name(prefix)?;
+        let keys = KeyRange::prefix(prefix.clone());
+        if is_dry_run {
+            return self.preview_delete(keys);
+        }
         let reply = self.writer()?.txn(Txn::default().then(DeleteRange::new(keys)))?;
         let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
             return Err(Error::unexpected_result().into());
         };
         let words = format!("OK deleted={deleted}");
-        done(self.output.print_result(&reply, json!({ "deleted": deleted }), words))
+        let printed = self.output.print_result(&reply, json!({ "deleted": deleted }), words);
+        let printed = printed.and_then(|()| self.output.flush());
+        if deleted > 0 {
+            self.suggest_revert(reply.revision, &prefix);
+        }
+        done(printed)
+    }
+
+    fn preview_delete(&mut self, keys: KeyRange) -> Result<u8, Failure> {
+        for page in self.client.scan(Range::new(keys).with_keys_only(true)) {
+            let page = page?;
+            if is_closed(self.output.pairs(&page, false))? {
+                break;
+            } else if !page.value.more {
+                let count = page.value.count;
+                let words = format!("OK (dry run) count={count}");
+                return done(self.output.print_result(&page, json!({ "count": count }), words));
+            }
+        }
+        Ok(DONE)
     }
 
     fn delete(&mut self, key: &OsString) -> Result<u8, Failure> {
@@ -462,6 +494,26 @@ impl Runner<'_> {
         for page in self.client.scan(range) {
             if is_closed(self.output.pairs(&page?, !scan.keys_only))? {
                 break;
+            }
+        }
+        Ok(DONE)
+    }
+
+    /// Prints one level of a scan. All its requests read the revision of the first.
+    fn list_level(&mut self, scan: &Scan) -> Result<u8, Failure> {
+        let separator = scan.separator.as_deref().unwrap_or("/");
+        let mut listing = Listing::new(self.settings.name(&scan.prefix)?, separator.as_bytes());
+        let mut revision = scan.revision.filter(|revision| *revision > 0).map(Revision);
+        let mut remaining = scan.limit.unwrap_or(u64::MAX);
+        while let Some((keys, limit)) = listing.next_page() {
+            let range = Range::new(keys).with_limit(limit).with_keys_only(scan.keys_only);
+            let mut page = self.client.range(range.with_revision(revision.unwrap_or_default()))?;
+            page.revision = *revision.get_or_insert(page.revision);
+            for entry in listing.on_page(&page.value.pairs, page.value.more) {
+                remaining -= 1;
+                if is_closed(self.output.entry(&page, &entry, !scan.keys_only))? || remaining == 0 {
+                    return Ok(DONE);
+                }
             }
         }
         Ok(DONE)

@@ -8,6 +8,7 @@
 
 mod coordination;
 mod inspection;
+mod replacement;
 mod top;
 mod users;
 
@@ -23,6 +24,7 @@ use kvstore_protocol::client::{KeyValue, RangeResult, SessionInfo, StoreError};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
+use crate::listing::Entry;
 use crate::status::ClusterStatus;
 use crate::{Failure, events, members};
 
@@ -55,6 +57,11 @@ impl Output {
     /// Flushes the buffered output.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+
+    /// Returns the stream, for a result that is the same with and without JSON output.
+    pub(crate) fn raw(&mut self) -> &mut BufWriter<Box<dyn Write>> {
+        &mut self.out
     }
 
     /// Says on stderr if `reply` describes the past, because the command is a repeat.
@@ -163,14 +170,27 @@ impl Output {
 
     /// Prints one page of a scan, one key per line.
     pub(crate) fn pairs(&mut self, page: &Reply<RangeResult>, with_values: bool) -> io::Result<()> {
-        for pair in &page.value.pairs {
-            if self.json {
-                self.object(with_pair(fields(page), pair, with_values))?;
-            } else {
-                self.pair_line("", pair, with_values)?;
+        let mut pairs = page.value.pairs.iter();
+        pairs.try_for_each(|pair| self.entry(page, &Entry::Key(pair), with_values))
+    }
+
+    /// Prints one key or folder of a scan.
+    pub(crate) fn entry<T>(
+        &mut self,
+        page: &Reply<T>,
+        entry: &Entry<'_>,
+        with_value: bool,
+    ) -> io::Result<()> {
+        match entry {
+            Entry::Key(pair) if self.json => self.object(with_pair(fields(page), pair, with_value)),
+            Entry::Key(pair) => self.pair_line("", pair, with_value),
+            Entry::Folder(name) if self.json => {
+                let mut object = fields(page);
+                put_bytes(&mut object, "folder", name);
+                self.object(object)
             }
+            Entry::Folder(name) => writeln!(self.out, "{}", scan_field(name)),
         }
-        Ok(())
     }
 
     /// Prints the status of all nodes.
@@ -304,7 +324,8 @@ fn row_name(bytes: &[u8]) -> Cow<'_, str> {
     if bytes.starts_with(b"(") { quoted(bytes) } else { scan_field(bytes) }
 }
 
-fn quoted(bytes: &[u8]) -> Cow<'_, str> {
+/// Quotes `bytes` as `$'...'`.
+pub(crate) fn quoted(bytes: &[u8]) -> Cow<'_, str> {
     format!("$'{}'", bytes.escape_ascii()).into()
 }
 
@@ -327,6 +348,8 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
         Failure::Preparation { error, .. } => {
             (4, if error.is_definite() { error.code() } else { "timed_out" })
         }
+        Failure::Declined => (1, "cancelled"),
+        Failure::Unfinished { error, .. } => (3, error.code()),
         Failure::LockHeld(_) => (1, "lock_held"),
         Failure::LockLost { has_started, .. } => (if *has_started { 3 } else { 4 }, "lock_lost"),
         Failure::Supervision(_) => (4, "process"),
@@ -345,11 +368,12 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
     }
 }
 
-/// Returns 1 for a missing user, role or grant, 2 for invalid arguments, 3 for an unknown outcome or
-/// lost results, and 4 for a request that was certainly not applied.
+/// Returns 1 for a mismatch or a missing user, role or grant, 2 for invalid arguments, 3 for an unknown
+/// outcome or lost results, and 4 for a request that was certainly not applied.
 fn exit_status(error: &Error) -> u8 {
     match error {
         Error::Store(StoreError::Auth(_)) if error.code() == "not_found" => 1,
+        _ if error.code() == "mismatch" => 1,
         Error::Store(StoreError::EmptyKey) => 2,
         _ if error.code() == "invalid" => 2,
         _ if error.is_definite() => 4,
@@ -369,6 +393,7 @@ fn details(failure: &Failure) -> Value {
         Failure::Client(Error::ResultsLost { succeeded, revision, .. }) => {
             json!({ "succeeded": succeeded, "revision": revision.0 })
         }
+        Failure::Unfinished { applied, .. } => json!({ "applied": applied }),
         Failure::LeasedPutUnknown { lease, .. } => json!({ "lease": lease.to_string() }),
         _ => json!({}),
     }

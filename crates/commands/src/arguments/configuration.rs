@@ -1,0 +1,73 @@
+//! The arguments of the commands that export, import, revert and follow the keys with a prefix.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+/// The options with which `revert` and `import` apply their changes.
+#[derive(Debug, Args)]
+pub(crate) struct ApplyFlags {
+    /// Apply the changes without asking
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// Only print the changes
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// If the changes do not fit into one transaction, use several. That is not atomic, but the
+    /// command is safe to repeat
+    #[arg(long)]
+    pub(crate) split: bool,
+}
+
+/// The arguments of `revert`.
+#[derive(Debug, Args)]
+pub(crate) struct RevertArguments {
+    /// The revision to undo. Fails if one of its keys has changed since
+    #[arg(required_unless_present = "to", conflicts_with = "to")]
+    pub(crate) revision: Option<u64>,
+    /// Change only the keys that start with PREFIX
+    #[arg(long)]
+    pub(crate) prefix: Option<OsString>,
+    /// Make the keys of --prefix what they were after this revision, which `log --since` finds
+    #[arg(long, value_name = "REVISION", requires = "prefix")]
+    pub(crate) to: Option<u64>,
+    #[command(flatten)]
+    pub(crate) apply: ApplyFlags,
+}
+
+/// The arguments of `export`.
+#[derive(Debug, Args)]
+pub(crate) struct ExportArguments {
+    /// The key prefix; '' exports all keys
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) prefix: OsString,
+    /// Export the keys as they were at revision R
+    #[arg(long, value_name = "R")]
+    pub(crate) revision: Option<u64>,
+}
+
+/// The arguments of `import`.
+#[derive(Debug, Args)]
+pub(crate) struct ImportArguments {
+    /// The prefix with which all keys in the file start
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) prefix: OsString,
+    /// A JSON object of strings, as `export` prints it; omit it or pass `-` to read standard input
+    pub(crate) file: Option<OsString>,
+    /// Also delete the keys under PREFIX that the file lacks
+    #[arg(long)]
+    pub(crate) prune: bool,
+    #[command(flatten)]
+    pub(crate) apply: ApplyFlags,
+}
+
+/// The arguments of `follow`.
+#[derive(Debug, Args)]
+pub(crate) struct FollowArguments {
+    /// The key prefix
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) prefix: OsString,
+    /// The program to run and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) program: Vec<OsString>,
+}

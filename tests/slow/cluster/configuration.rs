@@ -1,0 +1,190 @@
+//! Runs `export`, `import`, `revert`, `follow` and `scan --shallow` against a real cluster.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use kvstore::client::{Put, Txn};
+use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ProcessOutput, bootstrapped, kv, run, running};
+use rustix::process::{Signal, kill_process_group};
+use serde_json::{Value, json};
+
+use crate::background::{Background, kv_command};
+use crate::commands::check;
+
+/// Runs `kv_client` with the space-separated `words`, and with `input` on its standard input.
+fn piped(cluster: &Cluster, words: &str, input: impl AsRef<[u8]>) -> Result<ProcessOutput> {
+    run(kv_command(cluster, 0, &Vec::from_iter(words.split(' '))), input.as_ref())
+}
+
+#[test]
+fn revert_previews_needs_consent_and_refuses_after_a_later_change() -> Result<()> {
+    check(
+        &bootstrapped(3)?,
+        r"
+        put app/a one => 0 OK$
+        put app/db/n 5 => 0 OK$
+        scan app/ --shallow => 0 app/a^one$app/db/$
+        scan app/ --shallow --keys-only --limit 1 => 0 app/a$
+        delete app/ --prefix --dry-run => 0 app/a$app/db/n$OK (dry run) count=2$
+        delete app/ --prefix => 0 OK deleted=2$
+        revert 4 => 2 + app/a^one$+ app/db/n^5$2 to create, 0 to update, 0 to delete$
+        revert 4 --prefix app/db/ --dry-run => 0 + app/db/n^5$1 to create, 0 to update, 0 to delete$OK (dry run)$
+        revert 4 --yes => 0 + app/a^one$+ app/db/n^5$2 to create, 0 to update, 0 to delete$OK revision=5$
+        revert 4 --yes => 1
+        revert 6 --yes => 4
+        add app/db/n 1 => 0 6$
+        put app/new x => 0 OK$
+        put app/lock x --ttl 1h => 0 OK$
+        revert --prefix app/ --to 5 --yes => 0 ~ app/db/n^6 -> 5^(the number falls)$- app/new^x$! app/lock^left alone: it has or had a lease$0 to create, 1 to update, 1 to delete$OK revision=9$
+        scan app/ => 0 app/a^one$app/db/n^5$app/lock^x$
+        ",
+    )
+}
+
+#[test]
+fn import_of_an_export_changes_nothing_in_any_encoding() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    client.put(b"app/\xff", b"\x00\xfe")?;
+    client.put("app/text", "grün\r\n")?;
+    let lease = client.grant_lease(100 * TIMEOUT)?.value;
+    let revision = client.put_with_lease("app/lock", "holder", lease)?.revision;
+    let exported = kv(&cluster, 0, "export app/")?;
+    let expected = json!({ "app/text": "grün\r\n", r"$'app/\xff'": r"$'\x00\xfe'" });
+    ensure!(exported.status == 0 && exported.json() == expected, "{exported:?}");
+
+    let windows = format!("\u{feff}{}", exported.text().replace('\n', "\r\n"));
+    let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
+    let file = cluster.directory().join("app.json");
+    for bytes in [&exported.stdout[..], windows.as_bytes(), &utf16[..]] {
+        fs::write(&file, bytes)?;
+        let from_file = kv(&cluster, 0, &format!("import app/ {} --prune", file.display()))?;
+        for ended in [from_file, piped(&cluster, "import app/ - --prune", bytes)?] {
+            ensure!(ended.text().ends_with("OK (nothing to change)\n"), "{ended:?}");
+        }
+    }
+    ensure!(client.get("app/text")?.revision == revision);
+
+    client.delete(b"app/\xff")?;
+    ensure!(piped(&cluster, "import app/ --yes", &exported.stdout)?.status == 0);
+    ensure!(client.get(b"app/\xff")?.value.as_deref() == Some(&b"\x00\xfe"[..]));
+    Ok(())
+}
+
+#[test]
+fn import_of_a_wrong_file_names_the_problem_and_changes_nothing() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let revision = client.put("app/a", "old")?.revision;
+    for (input, problem) in [
+        ("", "EOF"),
+        ("{}", "at least one key"),
+        (r#"{"app/b": "1", "web/a": "2"}"#, r#""web/a" is not under the prefix "app/""#),
+        ("{\"app/b\": \"1\",\n\"app/b\": \"2\"}", "a second time at line 2"),
+        (r#"{"app/b": 1}"#, "expected a string at line 1"),
+    ] {
+        let ended = piped(&cluster, "import app/ --prune --yes", input)?;
+        ensure!(ended.status == 2 && ended.stderr.contains(problem), "{ended:?}");
+    }
+    ensure!(client.get("app/a")?.revision == revision);
+    Ok(())
+}
+
+#[test]
+fn change_beyond_one_transaction_is_refused_unless_it_may_be_split() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let file: Value = (0..7_000).map(|n| (format!("app/{n}"), "v")).collect();
+    let refused = piped(&cluster, "import app/ --yes", file.to_string())?;
+    let names_both = refused.stderr.contains("6144") && refused.stderr.contains("--split");
+    ensure!(refused.status == 4 && names_both, "{refused:?}");
+    for (created, transactions) in [(7_000, 2), (0, 0)] {
+        let ended = piped(&cluster, "--json import app/ --yes --split", file.to_string())?;
+        let result: Value = serde_json::from_str(ended.text().lines().last().unwrap_or_default())?;
+        ensure!(result["created"] == created && result["transactions"] == transactions, "{result}");
+        ensure!(result["revision"] == 3, "{result}");
+    }
+    Ok(())
+}
+
+#[test]
+fn terminal_is_told_how_to_undo_a_delete_and_is_asked_before_the_revert() -> Result<()> {
+    require_program("script");
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    client.put("app/a", "one")?;
+    let start = |words: &str| {
+        let line = format!("{} --port {} {words}", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env("SHELL", "/bin/sh");
+        Background::start(script)
+    };
+    let delete = start("delete --prefix app/")?;
+    while !delete.line()?.trim_end().ends_with("kv_client revert 3") {}
+
+    for (answer, status) in [("\n", 1), ("y\n", 0)] {
+        let mut revert = start("revert 3")?;
+        while !revert.line()?.contains("1 to create") {}
+        revert.write(answer)?;
+        revert.expect_exit(status)?;
+        ensure!(client.get("app/a")?.value.is_some() == (status == 0));
+    }
+
+    let mut overtaken = start("revert 4")?;
+    while !overtaken.line()?.contains("1 to delete") {}
+    client.put("app/a", "newer")?;
+    overtaken.write("y\n")?;
+    overtaken.expect_exit(1)?;
+    ensure!(client.get_text("app/a")?.value.as_deref() == Some("newer"));
+    Ok(())
+}
+
+#[test]
+fn follow_runs_once_for_each_batch_of_changes_through_a_failover_and_retries() -> Result<()> {
+    let (mut cluster, leader) = running(3)?;
+    let client = cluster.client()?;
+    // Each run prints its input on one line, and exits with the status that the test then gives it.
+    let status = cluster.directory().join("status");
+    let script = r#"tr -d ' \n"'; echo; until [ -s "$0" ]; do sleep 0.01; done
+        code=$(cat "$0"); rm "$0"; exit "$code""#;
+    let mut command = kv_command(&cluster, leader, &["follow", "app/", "--", "sh", "-c", script]);
+    command.arg(&status);
+    let mut follow = Background::start(command)?;
+    follow.expect("{}")?;
+    fs::write(&status, "0")?;
+
+    client.txn(Txn::default().then(Put::new("app/a", "1")).then(Put::new("app/b", "1")))?;
+    follow.expect("{app/a:1,app/b:1}")?;
+    fs::write(&status, "7")?;
+    follow.expect_on_stderr("exit status: 7")?;
+    follow.expect("{app/a:1,app/b:1}")?;
+    fs::write(&status, "0")?;
+
+    cluster.signal(leader, Signal::KILL)?;
+    cluster.wait_for_exit(leader)?;
+    let lease = client.grant_lease(100 * TIMEOUT)?.value;
+    client.put_with_lease("app/a", "2", lease)?;
+    follow.expect("{app/a:2,app/b:1}")?;
+    // This change happens during a run.
+    client.delete("app/b")?;
+    fs::write(&status, "0")?;
+    follow.expect("{app/a:2}")?;
+    fs::write(&status, "0")?;
+    client.delete("app/a")?;
+    follow.expect("{}")?;
+    // The command would outlive `kv_client`, so end their whole group.
+    Ok(kill_process_group(follow.pid(), Signal::KILL)?)
+}
+
+#[test]
+fn command_of_follow_may_ignore_more_input_than_a_pipe_holds() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    client.put("app/large", vec![b'x'; 1 << 20])?;
+    let follow = Background::kv(&cluster, 0, "follow app/ -- echo ran")?;
+    follow.expect("ran")?;
+    client.put("app/small", "x")?;
+    follow.expect("ran")
+}
