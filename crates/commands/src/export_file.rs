@@ -29,8 +29,8 @@ impl Writer {
         Ok(serde_json::to_writer(out, &*encode(&pair.value))?)
     }
 
-    /// Closes the object. An export that has failed earlier is not valid JSON, so that no import can
-    /// take it for a whole one.
+    /// Closes the object. An export that has failed earlier is not valid JSON, so that no import
+    /// can take it for a whole one.
     pub(crate) fn finish(self, out: &mut impl Write) -> io::Result<()> {
         out.write_all(if self.has_begun { b"\n}\n" } else { b"{}\n" })?;
         out.flush()

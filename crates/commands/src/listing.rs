@@ -73,7 +73,8 @@ impl Entry<'_> {
 mod tests {
     use super::*;
 
-    /// Lists `prefix` among the sorted `keys`. Also returns the numbers of requests and of keys read.
+    /// Lists `prefix` among the sorted `keys`. Also returns the numbers of requests and of keys
+    /// read.
     fn list(keys: &[String], prefix: &str, separator: &str) -> (Vec<String>, usize, usize) {
         let mut listing = Listing::new(prefix.into(), separator.as_bytes());
         let (mut names, mut requests, mut read) = (Vec::new(), 0, 0);

@@ -268,8 +268,8 @@ fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     })
 }
 
-/// Moves the [`OPERATOR_COMMANDS`] from the help's list of commands to one line for each topic. clap
-/// cannot group subcommands, or hide them only from the short help.
+/// Moves the [`OPERATOR_COMMANDS`] from the help's list of commands to one line for each topic.
+/// clap cannot group subcommands, or hide them only from the short help.
 fn with_short_help(mut command: clap::Command) -> clap::Command {
     let mut groups = "Commands for operators, which --help describes:\n".to_owned();
     for (topic, names) in OPERATOR_COMMANDS {

@@ -120,8 +120,8 @@ impl Client {
         fn delete_range(keys: KeyRange) -> u64;
         /// Runs `txn` atomically.
         fn txn(txn: Txn) -> TxnResult;
-        /// Returns the changes that would store `pairs`, and with `prune` delete the other keys with
-        /// `prefix`.
+        /// Returns the changes that would store `pairs`, and with `prune` delete the other keys
+        /// with `prefix`.
         fn plan_import(
             prefix: impl AsRef<[u8]>,
             pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
@@ -129,7 +129,8 @@ impl Client {
         ) -> Replacement;
         /// Returns the changes that would undo what `revision` did to the keys with `prefix`.
         fn plan_revert(prefix: impl AsRef<[u8]>, revision: Revision, resume: bool) -> Replacement;
-        /// Returns the changes that would make the keys with `prefix` what they were after `revision`.
+        /// Returns the changes that would make the keys with `prefix` what they were after
+        /// `revision`.
         fn plan_revert_to(prefix: impl AsRef<[u8]>, revision: Revision) -> Replacement;
         /// Applies planned `changes` as one revision, unless one of their keys has changed.
         fn replace(changes: &[KeyChange]) -> ();

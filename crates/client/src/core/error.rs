@@ -246,8 +246,8 @@ pub enum Rejection {
     NotANumber,
     /// The value or the sum of an addition does not fit into an `i64`.
     Overflow,
-    /// A key of a [`Replacement`](crate::Replacement) has changed since it was planned, or since the
-    /// revision to revert.
+    /// A key of a [`Replacement`](crate::Replacement) has changed since it was planned, or since
+    /// the revision to revert.
     Mismatch,
 }
 

@@ -31,8 +31,8 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 pub struct Replacement {
     /// The keys to write or delete, in ascending order. None of them has a lease.
     pub changes: Vec<KeyChange>,
-    /// The keys that differ but are left alone, because they have a lease or had one at the revision
-    /// to restore. Writing such a key could revive the lock of a dead holder.
+    /// The keys that differ but are left alone, because they have a lease or had one at the
+    /// revision to restore. Writing such a key could revive the lock of a dead holder.
     pub leased: Vec<Bytes>,
 }
 
@@ -52,9 +52,9 @@ pub struct KeyChange {
 
 /// Atomic replacements.
 impl AsyncClient {
-    /// Compares `pairs` with the store, and returns the changes that would store them. With `prune`,
-    /// these also delete the other keys that start with `prefix`. If `pairs` repeats a key, its last
-    /// value counts. This call only reads.
+    /// Compares `pairs` with the store, and returns the changes that would store them. With
+    /// `prune`, these also delete the other keys that start with `prefix`. If `pairs` repeats a
+    /// key, its last value counts. This call only reads.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, Options};
@@ -72,8 +72,8 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Invalid`](Rejection::Invalid) if a key does not start with `prefix`, or if `prune` is set
-    /// and `prefix` or `pairs` is empty. [`TooLarge`](Rejection::TooLarge) if a pair does not fit into
-    /// a transaction.
+    /// and `prefix` or `pairs` is empty. [`TooLarge`](Rejection::TooLarge) if a pair does not fit
+    /// into a transaction.
     pub async fn plan_import(
         &self,
         prefix: impl AsRef<[u8]>,
@@ -118,8 +118,8 @@ impl AsyncClient {
     /// prefix selects the whole revision, and needs the permission to read all keys. This call only
     /// reads.
     ///
-    /// With `resume`, it skips the keys that already have their earlier value again, as they do after
-    /// some of a revert's [parts](Replacement::parts).
+    /// With `resume`, it skips the keys that already have their earlier value again, as they do
+    /// after some of a revert's [parts](Replacement::parts).
     ///
     /// # Errors
     /// [`Mismatch`](Rejection::Mismatch) if one of the keys has changed since `revision`.
@@ -180,8 +180,8 @@ impl AsyncClient {
         Ok(reply.header())
     }
 
-    /// Compares `wanted` with the same keys in the store. It reads no others, so that a small import
-    /// into a large prefix is cheap.
+    /// Compares `wanted` with the same keys in the store. It reads no others, so that a small
+    /// import into a large prefix is cheap.
     async fn compare_keys(&self, wanted: &[KeyValue]) -> Result<Reply<Replacement>> {
         let get = |pair: &KeyValue| Op::Range(Range::new(KeyRange::key(pair.key.clone())));
         let (mut replacement, mut rest) = (Replacement::default(), wanted);
@@ -362,7 +362,8 @@ async fn next_up_to(watcher: &mut AsyncWatcher, last: Revision) -> Result<Option
         if let Some(changes) = watcher.next_timeout(pause).await? {
             return Ok((changes.revision <= last).then_some(changes));
         }
-        // The remaining revisions may have changed only other keys, so that no event announces them.
+        // The remaining revisions may have changed only other keys, so that no event announces
+        // them.
         watcher.progress().await?;
         pause = CATCH_UP_PAUSE;
     }

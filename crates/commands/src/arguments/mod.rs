@@ -216,15 +216,15 @@ pub(crate) enum ClientCommand {
     Import(ImportArguments),
     /// Undo a revision, or put a prefix back to an earlier one
     ///
-    /// Prints the difference, and asks before it applies it as one new revision. Skips the keys that
-    /// have or had a lease. Exits with 1 if one of the keys to write has changed meanwhile.
+    /// Prints the difference, and asks before it applies it as one new revision. Skips the keys
+    /// that have or had a lease. Exits with 1 if one of the keys to write has changed meanwhile.
     #[command(override_usage = "kv_client revert REVISION [--prefix PREFIX] [OPTIONS]\n       \
                                 kv_client revert --prefix PREFIX --to REVISION [OPTIONS]")]
     Revert(RevertArguments),
     /// Run a command now, and after each change under a prefix
     ///
-    /// Its standard input has the keys as `export` prints them, and also those with a lease. Runs never
-    /// overlap, and a failed one is retried.
+    /// Its standard input has the keys as `export` prints them, and also those with a lease. Runs
+    /// never overlap, and a failed one is retried.
     Follow(FollowArguments),
     /// Run a transaction
     ///

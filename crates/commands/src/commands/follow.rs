@@ -57,8 +57,8 @@ impl Runner<'_> {
 /// Runs `program` with `keys` on its standard input, and waits until it has exited.
 fn run(program: &[OsString], keys: MirrorSnapshot) -> io::Result<ExitStatus> {
     let (input, pipe) = io::pipe()?;
-    // The command may ignore its input, or leave it to a daemon that never reads it. So nothing waits
-    // for this thread, and a closed pipe is no error.
+    // The command may ignore its input, or leave it to a daemon that never reads it. So nothing
+    // waits for this thread, and a closed pipe is no error.
     thread::Builder::new().name("input".into()).spawn(move || -> io::Result<()> {
         let (mut writer, mut out) = (export_file::Writer::default(), BufWriter::new(pipe));
         keys.pairs().try_for_each(|pair| writer.pair(&mut out, pair))?;

@@ -60,7 +60,8 @@ impl Runner<'_> {
         self.replace(&plan?, apply, false)
     }
 
-    /// Tells the user of a terminal how to undo `revision`, which has deleted the keys with `prefix`.
+    /// Tells the user of a terminal how to undo `revision`, which has deleted the keys with
+    /// `prefix`.
     pub(super) fn suggest_revert(&self, revision: Revision, prefix: &[u8]) {
         if !io::stderr().is_terminal() {
             return;
@@ -75,8 +76,8 @@ impl Runner<'_> {
         print_error(format_args!("kv_client: to undo this: kv_client revert {revision}{scope}"));
     }
 
-    /// Prints `plan`, gets the user's consent, and applies it. `has_read_stdin` says whether standard
-    /// input has held the data.
+    /// Prints `plan`, gets the user's consent, and applies it. `has_read_stdin` says whether
+    /// standard input has held the data.
     fn replace(
         &mut self,
         plan: &Reply<Replacement>,

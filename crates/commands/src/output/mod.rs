@@ -368,8 +368,8 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
     }
 }
 
-/// Returns 1 for a mismatch or a missing user, role or grant, 2 for invalid arguments, 3 for an unknown
-/// outcome or lost results, and 4 for a request that was certainly not applied.
+/// Returns 1 for a mismatch or a missing user, role or grant, 2 for invalid arguments, 3 for an
+/// unknown outcome or lost results, and 4 for a request that was certainly not applied.
 fn exit_status(error: &Error) -> u8 {
     match error {
         Error::Store(StoreError::Auth(_)) if error.code() == "not_found" => 1,
