@@ -8,7 +8,7 @@ use kvstore::client::{Put, Txn};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::require_program;
 use kvstore_testkit::setup::{ProcessOutput, bootstrapped, kv, run, running};
-use rustix::process::{Signal, kill_process_group};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::background::{Background, kv_command};
@@ -116,9 +116,12 @@ fn terminal_is_told_how_to_undo_a_delete_and_is_asked_before_the_revert() -> Res
     let client = cluster.client()?;
     client.put("app/a", "one")?;
     let start = |words: &str| {
-        let line = format!("{} --port {} {words}", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
+        let line =
+            format!("{} --port {} {words}", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
         let mut script = Command::new("script");
-        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env("SHELL", "/bin/sh");
+        script
+            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+            .env("SHELL", "/bin/sh");
         Background::start(script)
     };
     let delete = start("delete --prefix app/")?;
@@ -147,7 +150,8 @@ fn follow_runs_once_for_each_batch_of_changes_through_a_failover_and_retries() -
     let client = cluster.client()?;
     // Each run prints its input on one line, and exits with the status that the test then gives it.
     let status = cluster.directory().join("status");
-    let script = r#"tr -d ' \n"'; echo; until [ -s "$0" ]; do sleep 0.01; done
+    let script = r#"tr -d ' \n"'; echo
+        until [ -s "$0" ]; do kill -0 $PPID || exit; sleep 0.01; done
         code=$(cat "$0"); rm "$0"; exit "$code""#;
     let mut command = kv_command(&cluster, leader, &["follow", "app/", "--", "sh", "-c", script]);
     command.arg(&status);
@@ -173,9 +177,7 @@ fn follow_runs_once_for_each_batch_of_changes_through_a_failover_and_retries() -
     follow.expect("{app/a:2}")?;
     fs::write(&status, "0")?;
     client.delete("app/a")?;
-    follow.expect("{}")?;
-    // The command would outlive `kv_client`, so end their whole group.
-    Ok(kill_process_group(follow.pid(), Signal::KILL)?)
+    follow.expect("{}")
 }
 
 #[test]

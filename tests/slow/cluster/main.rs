@@ -15,6 +15,7 @@ mod certs;
 mod commands;
 mod company_ca;
 mod config_examples;
+mod configuration;
 mod coordination;
 mod coordination_commands;
 mod damaged_files;
