@@ -117,9 +117,10 @@ pub use kvstore_core::types::{
 };
 pub use kvstore_protocol::client::users::{Access, AuthError, Grant, Secret};
 pub use kvstore_protocol::client::{
-    Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue,
-    LeaseInfo, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put,
-    Range, RangeEnd, RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    Actor, Attribution, Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo,
+    KeyRange, KeyValue, LeaseInfo, LogEntry, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS,
+    MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd, RangeResult, Relation, RevisionBounds,
+    SortTarget, StoreError, Txn, TxnResult,
 };
 #[doc(inline)]
 pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
@@ -132,7 +133,7 @@ pub use self::core::{
 };
 pub use self::operations::{
     AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher,
-    Backup, BackupError, BackupOptions, BackupProgress, Comparison, Consistency, Deadline,
-    KeyChange, Member, MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot, Options,
-    PendingChange, Replacement, Update,
+    Backup, BackupError, BackupOptions, BackupProgress, ChangeLog, Comparison, Consistency,
+    Deadline, KeyChange, Member, MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot,
+    Options, PendingChange, Replacement, Update,
 };

@@ -71,6 +71,7 @@ fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<Stri
             None => (BOTH, "all keys, unless --prefix limits the revert".to_owned()),
         },
         C::Watch(watch) => ("read", keys(&watch.key, watch.prefix).to_string()),
+        C::Log(log) => ("read", keys(&log.key, log.prefix).to_string()),
         C::Du { prefix, .. } | C::Locks { prefix: Some(prefix) } => {
             ("read", keys(prefix, true).to_string())
         }

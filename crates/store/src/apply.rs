@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term};
+use kvstore_core::types::{
+    ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term,
+};
 use kvstore_protocol::client::users::{Author, UserCommand};
 use kvstore_protocol::client::{
-    Command, Operation, Outcome, RequestError, RequestResult, StoreError, StoreResult, Write,
+    Actor, Attribution, Command, Operation, Outcome, RequestError, RequestResult, StoreError,
+    StoreResult, Write,
 };
 use kvstore_wire::entry::{Configuration, Entry, Payload};
 
@@ -16,7 +19,7 @@ use super::lease::Payer;
 use super::number::{self, NumberError};
 use super::sessions::{Receipt, Sender, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
-use super::{Applied, OperationCounts, StateMachine, check_write};
+use super::{Applied, OperationCounts, StateMachine, Users, check_write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
 /// processed.
@@ -60,7 +63,14 @@ impl StateMachine {
     pub fn apply(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
         let timestamp = timestamp.max(self.cluster_time);
         match command {
-            Command::Write { account, author, write } => {
+            Command::Write { account, author, write, unix_ms } => {
+                self.attribute(unix_ms, |users| match users.name_of(&author) {
+                    _ if matches!(write.operation, Operation::RevokeLease { .. }) => {
+                        Actor::LeaseEnd
+                    }
+                    Ok(Some(name)) => Actor::User(name.to_owned()),
+                    _ => Actor::Unknown,
+                });
                 self.apply_write(index, timestamp, account, &author, write)
             }
             Command::Users(command) => self.apply_user_command(index, timestamp, command),
@@ -82,13 +92,21 @@ impl StateMachine {
                 self.storage_limits = limits;
                 self.finish(Report::Known(Applied::Done))
             }
-            Command::ExpireLease { id, version } => {
+            Command::ExpireLease { id, version, unix_ms } => {
+                self.attribute(unix_ms, |_| Actor::LeaseEnd);
                 self.expire_lease(index, timestamp, id, version)
             }
             Command::Timestamp => {
                 self.advance(index, timestamp);
                 self.finish(Report::Known(Applied::Done))
             }
+        }
+    }
+
+    /// Sets the time and the cause of the revision that the next entry may create.
+    fn attribute(&mut self, unix_ms: u64, actor: impl FnOnce(&Users) -> Actor) {
+        if self.rules_version >= Command::ATTRIBUTION_VERSION {
+            self.keyspace.history.attribution = Attribution { unix_ms, actor: actor(&self.users) };
         }
     }
 
@@ -170,7 +188,7 @@ impl StateMachine {
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
         check_write(&write)?;
         self.authorize_write(author, &write)?;
-        let (plan, summary) = self.plan(Account::ANONYMOUS, &write);
+        let (plan, summary) = self.plan(Account::ANONYMOUS, author, &write);
         if let Summary::Failed(error) = summary {
             return Err(RequestError::Store(error));
         }
@@ -190,7 +208,11 @@ impl StateMachine {
         configuration: &Configuration,
     ) {
         self.advance(index, timestamp);
+        let is_new_cluster = self.cluster == ClusterId(0);
         self.adopt(configuration);
+        if is_new_cluster && self.rules_version != 0 {
+            self.keyspace.history.set_age(None);
+        }
     }
 
     /// Applies the no-op with which a leader begins `term`. It gives a whole TTL to each lease that
@@ -297,7 +319,7 @@ impl StateMachine {
             }
             _ => Sender { account, is_owner: false },
         };
-        let (mut plan, mut summary) = self.plan(sender.account, &write);
+        let (mut plan, mut summary) = self.plan(sender.account, author, &write);
         if let Err(error) = self.check_quota(&plan) {
             plan.steps.clear();
             summary = Summary::Failed(error);
@@ -325,8 +347,8 @@ impl StateMachine {
         })
     }
 
-    /// Decides what `write`, which `account` has sent, would do if it is new.
-    fn plan(&self, account: Account, write: &Write) -> (Plan, Summary) {
+    /// Decides what `write`, which `account` has sent as `author`, would do if it is new.
+    fn plan(&self, account: Account, author: &Author, write: &Write) -> (Plan, Summary) {
         let done = |step| (Plan::of(step), Summary::Done);
         let unchanged = |summary| (Plan::default(), summary);
         let put = |key: &Bytes, value: &Bytes, lease| {
@@ -351,7 +373,9 @@ impl StateMachine {
             Operation::Add { key, amount, ttl_ms } => {
                 self.plan_addition(account, key, *amount, *ttl_ms).unwrap_or_else(unchanged)
             }
-            Operation::Txn(txn) => Plan::txn(&self.keyspace, txn, &self.leases),
+            Operation::Txn(txn) => {
+                Plan::txn(&self.keyspace, txn, &self.leases, self.hidden_before(author))
+            }
             // Closing the writer's session never reports `NotFound`. If that session does not
             // exist, the session check either opens it first or rejects this write.
             Operation::CloseSession { client }
@@ -382,7 +406,9 @@ impl StateMachine {
             Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
             Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
             Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
-            Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(*max_age_ms)),
+            Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(Some(*max_age_ms))),
+            Operation::SetAutomaticHistory => done(Step::SetHistoryAge(None)),
+            Operation::ForgetHistory => done(Step::ForgetHistory),
         }
     }
 
@@ -496,9 +522,8 @@ impl StateMachine {
             Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
             Step::Compact(revision) => self.keyspace.history.compact(*revision),
             &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,
-            &Step::SetHistoryAge(max_age_ms) => {
-                self.keyspace.history.limits.max_age_ms = max_age_ms
-            }
+            &Step::SetHistoryAge(max_age_ms) => self.keyspace.history.set_age(max_age_ms),
+            Step::ForgetHistory => self.keyspace.history.forget(),
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true
@@ -552,7 +577,11 @@ impl StateMachine {
         };
         // Trim the history only after computing the results above, because they may need the
         // revisions that trimming drops.
-        self.keyspace.history.trim(self.cluster_time, self.history_capacity_bytes());
+        self.keyspace.history.trim(
+            self.cluster_time,
+            self.history_capacity_bytes(),
+            self.quota_bytes(),
+        );
         applied
     }
 

@@ -66,6 +66,8 @@ pub fn check_write(write: &Write) -> RequestResult {
         | Operation::Compact { .. }
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
+        | Operation::SetAutomaticHistory
+        | Operation::ForgetHistory
         | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }

@@ -51,6 +51,8 @@ impl StateMachine {
             Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
+            | Operation::SetAutomaticHistory
+            | Operation::ForgetHistory
             | Operation::SetLeaseLimit { .. }
             | Operation::Put { .. }
             | Operation::Delete { .. }
@@ -82,7 +84,9 @@ impl StateMachine {
                 self.leases.len() as u64 * EXAMINED_KEY_BYTES
             }
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
-            Subject::Inspection(..) => PAGE_WORK_BYTES + self.history_search_bytes(),
+            Subject::Inspection(..) | Subject::Log(_) => {
+                PAGE_WORK_BYTES + self.history_search_bytes()
+            }
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
             Subject::Renewal(_) | Subject::Renewals(_) => 0,
             Subject::Users(_) | Subject::Status | Subject::Admin => 0,

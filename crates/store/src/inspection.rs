@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::prefix::first_level;
-use kvstore_protocol::client::users::ROOT;
+use kvstore_protocol::client::users::{Author, ROOT};
 use kvstore_protocol::client::{
     LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
 };
@@ -27,17 +27,25 @@ const CURRENT: Revision = Revision(u64::MAX);
 impl StateMachine {
     /// Returns one page of the space that the keys with `prefix` and their history use, grouped by
     /// the segment of the key that follows `prefix`. Adds the work that this takes to `work_bytes`.
+    /// It omits the history that is hidden from `author`, because that names deleted keys.
     ///
     /// The history is read in key order, so each segment is complete before the next one begins. A
     /// client can therefore find the largest segments exactly, without remembering all the others.
-    pub fn usage(&self, prefix: &[u8], from: &UsageCursor, work_bytes: &mut u64) -> UsagePage {
+    pub fn usage(
+        &self,
+        author: &Author,
+        prefix: &[u8],
+        from: &UsageCursor,
+        work_bytes: &mut u64,
+    ) -> UsagePage {
         let keyspace = self.readable();
         let start = (&from.key[..], from.revision).max((prefix, Revision(0)));
         let pairs = keyspace.store.starting_at(start.0).map(|pair| {
             let live_bytes = quota::pair_bytes(pair.key, pair.value, pair.lease);
             ((pair.key, CURRENT), SpaceUsage { keys: 1, live_bytes, ..SpaceUsage::default() })
         });
-        let changes = keyspace.history.sizes_by_key(start).map(|(place, history_bytes)| {
+        let oldest = self.hidden_before(author);
+        let changes = keyspace.history.sizes_by_key(oldest, start).map(|(place, history_bytes)| {
             (place, SpaceUsage { changes: 1, history_bytes, ..SpaceUsage::default() })
         });
         let (mut pairs, mut changes) = (pairs.peekable(), changes.peekable());

@@ -46,6 +46,7 @@
 
 mod apply;
 mod builder;
+mod change_log;
 mod check;
 mod estimate;
 mod etcd_snapshot;
@@ -73,6 +74,7 @@ pub use etcd_snapshot::{
 use keyspace::{Budget, Keyspace};
 pub use keyspace::{Candidate, Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
@@ -212,6 +214,8 @@ impl StateMachine {
         self.users.tokens = Default::default();
         self.leases.restart(self.cluster_time);
         self.adopt(configuration);
+        // The snapshots of an older cluster version cannot hold this setting.
+        self.keyspace.history.limits.is_automatic &= self.rules_version != 0;
         self
     }
 
@@ -311,6 +315,26 @@ impl StateMachine {
         self.readable().range(range, self.changes().oldest_retained(), max_bytes, work_bytes)
     }
 
+    /// Returns the revision below which the history counts as compacted for `author`, or 0 if that
+    /// user may read all of it. Only the role `root` may read the older part.
+    pub(crate) fn hidden_before(&self, author: &Author) -> Revision {
+        let recent = self.changes().recent;
+        if recent == Revision(0) || self.require_root(author).is_ok() {
+            Revision(0)
+        } else {
+            recent
+        }
+    }
+
+    /// Checks that `revision`, where 0 means now, is not hidden from `author`. Call this before
+    /// reading a range for a user.
+    ///
+    /// # Errors
+    /// If the revision is in the future, or is hidden, which looks like a compaction.
+    pub fn check_visible(&self, author: &Author, revision: Revision) -> StoreResult {
+        self.keyspace.view(revision, self.hidden_before(author)).map(drop)
+    }
+
     /// Returns the keys and their history.
     ///
     /// # Panics
@@ -329,13 +353,14 @@ impl StateMachine {
     /// compares examine too many keys, and [`RequestError::Malformed`] if the transaction can
     /// write.
     pub fn read(&self, txn: &Txn) -> RequestResult<ResponseBody> {
-        self.read_counted(txn, usize::MAX, &mut 0)
+        self.read_counted(&Author::Anonymous, txn, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`. If
+    /// Does the same as [`StateMachine::read`] for `author`, and adds its work to `work_bytes`. If
     /// the key-value pairs exceed `max_bytes`, returns `ResponseBody::Outline`, which omits them.
     pub fn read_counted(
         &self,
+        author: &Author,
         txn: &Txn,
         max_bytes: usize,
         work_bytes: &mut u64,
@@ -347,7 +372,8 @@ impl StateMachine {
                 "the read contains a put or delete: send it as a write".into(),
             ));
         }
-        let (plan, summary) = Plan::txn(self.readable(), txn, &self.leases);
+        let (plan, summary) =
+            Plan::txn(self.readable(), txn, &self.leases, self.hidden_before(author));
         *work_bytes += plan.budget.work_bytes();
         let trace = match summary {
             Summary::Txn { trace, .. } => trace,
@@ -369,7 +395,13 @@ impl StateMachine {
 
     /// Returns the size, limit and age of the history.
     pub fn history(&self) -> HistoryInfo {
-        self.changes().info(self.cluster_time, self.history_capacity_bytes())
+        self.changes().info(self.cluster_time, self.history_capacity_bytes(), Revision(0))
+    }
+
+    /// Works like [`StateMachine::history`], with the oldest revision that `author` may read.
+    pub fn history_for(&self, author: &Author) -> HistoryInfo {
+        let oldest = self.hidden_before(author);
+        self.changes().info(self.cluster_time, self.history_capacity_bytes(), oldest)
     }
 
     /// Returns the oldest revision that can be read.
@@ -425,12 +457,17 @@ impl StateMachine {
 
     /// Returns the recorded result of `write`, so that a retry can get its response without a new
     /// log entry. A transaction's results are recomputed from the history. If the history has been
-    /// compacted, the outcome is an [`Outcome::Outline`], which has no key-value pairs. Adds the
-    /// work that this takes to `work_bytes`.
+    /// compacted or is hidden from `author`, the outcome is an [`Outcome::Outline`], which has no
+    /// key-value pairs. Adds the work that this takes to `work_bytes`.
     ///
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject.
     /// Only [`StateMachine::apply`] can decide.
-    pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
+    pub fn recorded(
+        &self,
+        author: &Author,
+        write: &Write,
+        work_bytes: &mut u64,
+    ) -> Option<Recorded> {
         // The session has already recorded the result of a partly applied entry, but the keys
         // cannot be read until that entry is complete.
         if self.is_busy() {
@@ -441,7 +478,7 @@ impl StateMachine {
         if let Operation::Txn(txn) = &write.operation {
             *work_bytes += txn::fixed_work_bytes(txn);
         }
-        let mut budget = Budget::default();
+        let mut budget = Budget::starting_at(self.hidden_before(author));
         let outcome = txn::outcome(&self.keyspace, &write.operation, receipt, &mut budget);
         *work_bytes += budget.work_bytes();
         Some(Recorded { revision, outcome })

@@ -8,6 +8,7 @@
 //!                     | revision u64 | compacted revision u64 | first watchable revision u64
 //!                     | history size limit u64 | history age limit u64 | lease limit u64
 //!                     | cluster id u128 | term u64 | since cluster version 6: that version u32
+//!                     | is the history automatic u8 | first recent revision u64
 //!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
@@ -20,11 +21,13 @@
 //!                     | connection u64 | option caller's address
 //!   type 8   limits   quota u64 | further limit on the history u64 | and on the live data u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
+//!                     | if it has an attribution: time of day u64 | number of its actor u32
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
 //!                     | list of (name, list of grants)
 //!                     (absent if the store has never had users)
 //!   type 13  token    id u128 | user | deadline u64
 //!   type 14  term     term u64 | time of its end u64        (in which a lease was last renewed)
+//!   type 15  actor    the cause of a revision, before its first use (they are numbered from 0)
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | is owner u8 | postdated u8
 //! ```
@@ -44,13 +47,14 @@
 //! freed early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt)
 //! memory that has changed since it was written.
 
+use std::collections::BTreeMap;
 use std::num::Wrapping;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision};
-use kvstore_protocol::client::SESSION_WINDOW;
 use kvstore_protocol::client::users::TokenId;
+use kvstore_protocol::client::{Actor, Attribution, SESSION_WINDOW};
 use kvstore_wire::layout::{layout, put, take, to_bytes};
 use kvstore_wire::{DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 use thiserror::Error;
@@ -83,6 +87,7 @@ const REVISION: u8 = 9;
 const USERS: u8 = 12;
 const TOKEN: u8 = 13;
 const TERM: u8 = 14;
+const ACTOR: u8 = 15;
 
 /// The writer encodes about this many bytes of changes or pairs at a time.
 const BATCH_BYTES: usize = 8 << 10;
@@ -95,6 +100,8 @@ pub struct SnapshotWriter {
     /// The first revision that has changes in the history, or the revision after the newest if the
     /// history is empty.
     first_change: Revision,
+    /// The number of each actor that has been written.
+    actors: BTreeMap<Actor, u32>,
     pairs: Leaves<KeyValues>,
     /// The leaf that is being written, and the position of its next pair. A leaf can refer to many
     /// megabytes of values.
@@ -173,6 +180,7 @@ impl SnapshotWriter {
             put(&state.leases.term(), out);
             if state.rules_version != 0 {
                 out.u32(state.rules_version);
+                put(&(limits.is_automatic, history.recent), out);
             }
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
@@ -181,6 +189,7 @@ impl SnapshotWriter {
         Self {
             changes: Some((state.keyspace.history, first_change, 0)),
             first_change,
+            actors: BTreeMap::new(),
             pairs: state.keyspace.store.into_leaves(),
             leaf: None,
             users: Some(state.users.table).filter(|table| table.bytes > 0),
@@ -229,9 +238,10 @@ impl SnapshotWriter {
             *written = if change.revision() == *revision { *written + 1 } else { 1 };
             *revision = change.revision();
             if *written == 1 {
-                put_item(&mut self.pending, REVISION, |out| {
-                    put(&(*revision, change.timestamp()), out)
-                });
+                let attribution = change.attribution();
+                self.unwritten -= History::hash_attribution(*revision, &attribution);
+                let start = (*revision, change.timestamp());
+                put_revision(&mut self.pending, &mut self.actors, start, attribution);
             }
             let hashes = put_item(&mut self.pending, CHANGE, |out| {
                 let previous = out.with_length(|out| {
@@ -308,6 +318,24 @@ fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> 
     })
 }
 
+/// Writes the item that starts a revision, after that of its actor unless `actors` has it.
+fn put_revision(
+    out: &mut Writer,
+    actors: &mut BTreeMap<Actor, u32>,
+    start: (Revision, ClusterTime),
+    attribution: Attribution,
+) {
+    if attribution == Attribution::default() {
+        return put_item(out, REVISION, |out| put(&start, out));
+    }
+    let count = actors.len() as u32;
+    let number = *actors.entry(attribution.actor).or_insert_with_key(|actor| {
+        put_item(out, ACTOR, |out| put(actor, out));
+        count
+    });
+    put_item(out, REVISION, |out| put(&(start, (attribution.unix_ms, number)), out));
+}
+
 /// Writes a key-value pair, and returns its hash. Omits the value if it is a `SharedValue` that was
 /// put at or after the revision `omitted_from`, because the change that put it has already been
 /// written.
@@ -373,6 +401,8 @@ pub struct SnapshotReader {
     next_change: Option<((Revision, u32), ClusterTime)>,
     /// What [`first_change`] returns for the part of the history that has been read so far.
     first_change: Revision,
+    /// The actors that have been read, in the order of their numbers.
+    actors: Vec<Actor>,
     /// The start of an item whose remaining bytes have not arrived yet.
     partial: Vec<u8>,
     is_begun: bool,
@@ -390,6 +420,7 @@ impl SnapshotReader {
             state,
             next_change: None,
             first_change: Revision::FIRST,
+            actors: Vec::new(),
             partial: Vec::new(),
             is_begun: false,
             is_ended: false,
@@ -470,7 +501,11 @@ impl SnapshotReader {
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
             TOKEN => Arc::make_mut(&mut self.state.users.tokens).insert(take(item, "token")?),
             LIMITS => self.state.storage_limits = take(item, "limits")?,
-            REVISION => self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?,
+            ACTOR => self.actors.push(take(item, "actor")?),
+            REVISION => {
+                self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?;
+                self.state.keyspace.history.attribution = self.take_attribution(item)?;
+            }
             END => {
                 require(
                     SnapshotTrailer::of(&self.state) == take(item, "end")?,
@@ -500,6 +535,16 @@ impl SnapshotReader {
         self.first_change = self.first_change.min(revision);
         self.next_change = Some(((revision, 0), timestamp));
         Ok(())
+    }
+
+    /// Decodes the rest of an item that starts a revision.
+    fn take_attribution(&self, item: &mut Reader) -> DecodeResult<Attribution> {
+        if item.remaining() == 0 {
+            return Ok(Attribution::default());
+        }
+        let (unix_ms, number) = (item.u64()?, item.u32()?);
+        let actor = self.actors.get(number as usize).ok_or(DecodeError::Invalid("actor"))?;
+        Ok(Attribution { unix_ms, actor: actor.clone() })
     }
 
     /// Checks that the header is the first item and occurs once, and that no item follows the end.
@@ -564,13 +609,20 @@ impl SnapshotReader {
                 && (oldest..=oldest.next()).contains(&watchable),
             "its revision and the start of its history do not agree",
         )?;
-        let limits = HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()? };
+        let limits =
+            HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()?, is_automatic: false };
         self.state.keyspace.history = History::new(compacted, watchable, revision, limits);
         self.first_change = revision.next();
         self.state.leases.limit = item.u64()?;
         self.state.cluster = take(item, "cluster id")?;
         self.state.leases.begin_term(take(item, "term")?, ClusterTime::ZERO);
         self.state.rules_version = if item.remaining() == 0 { 0 } else { item.u32()? };
+        if self.state.rules_version != 0 {
+            let history = &mut self.state.keyspace.history;
+            history.limits.is_automatic = take(item, "automatic history")?;
+            history.recent = take(item, "recent revision")?;
+            require(history.recent <= revision, "the older part of its history is in the future")?;
+        }
         self.is_begun = true;
         Ok(())
     }

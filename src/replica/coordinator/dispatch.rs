@@ -20,7 +20,6 @@ use crate::replica::leases::{self, Renewal};
 use crate::replica::requests::{Admission, KnownLeader, PendingRequest, Reachability};
 use crate::replica::transport::{Progress, Waiter};
 use crate::replica::users::is_checked_only_by_leader;
-use crate::replica::watches::NewWatch;
 use crate::verdict::{Denial, Permission};
 
 impl Replica {
@@ -164,7 +163,7 @@ impl Replica {
         work_bytes: &mut u64,
     ) -> RequestResult {
         use RequestBody as R;
-        let max_bytes = pending.max_result_bytes();
+        let (author, max_bytes) = (&pending.author, pending.max_result_bytes());
         // An arm that returns early has passed the request on or needs no response. The other arms
         // produce the response.
         let body = match pending.request.body {
@@ -172,14 +171,12 @@ impl Replica {
                 return self.on_write(now, waiter, write.clone(), pending, false);
             }
             R::Get { key, .. } => self.value_response(&key),
-            R::Range { range, .. } => self.first_page(now, &range, max_bytes, work_bytes),
-            R::ResultPage { range, .. } => self.result_page(now, &range, max_bytes, work_bytes),
-            R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
-            R::Watch { keys, from, previous, credit, resumed } => {
-                let watch =
-                    NewWatch { keys, author: pending.author, from, previous, credit, resumed };
-                self.start_watch(waiter, watch, pending.request.options.local_after.is_some())?
+            R::Range { range, .. } => self.first_page(now, author, &range, max_bytes, work_bytes),
+            R::ResultPage { range, .. } => {
+                self.result_page(now, author, &range, max_bytes, work_bytes)
             }
+            R::Read { txn, .. } => self.txn_response(now, author, &txn, max_bytes, work_bytes)?,
+            R::Watch { .. } => self.start_watch(waiter, pending)?,
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
                 return Ok(());
@@ -191,7 +188,7 @@ impl Replica {
             R::WatchProgress => return self.on_watch_progress(waiter),
             R::RenewLease { id } => return self.on_renewal(now, pending, Renewal::Single(id)),
             R::RenewLeases(ref batch) => {
-                let ids = self.authorize_renewals(&pending.author, waiter, batch);
+                let ids = self.authorize_renewals(author, waiter, batch);
                 if ids.iter().any(Option::is_some) {
                     return self.on_renewal(now, pending, Renewal::Batch(ids));
                 }
@@ -216,11 +213,10 @@ impl Replica {
             | R::Usage { .. }
             | R::LeasedKeys { .. }
             | R::History
+            | R::Log { .. }
             | R::Hash { .. }
             | R::Roster { .. }
-            | R::ListSessions) => {
-                self.reports().respond(now, &pending.author, request, work_bytes)?
-            }
+            | R::ListSessions) => self.reports().respond(now, author, request, work_bytes)?,
             R::Members
             | R::ChangeMembers { .. }
             | R::Transfer { .. }

@@ -3,6 +3,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::properties::Timing;
+use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
     ITEM_BYTES, Range, RangeResult, RequestBody, RequestError, RequestResult, ResponseBody,
     StoreError, StoreResult, Txn,
@@ -149,11 +150,13 @@ impl Replica {
     pub(super) fn first_page(
         &mut self,
         now: Instant,
+        author: &Author,
         range: &Range,
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> ResponseBody {
-        let page = self.state.range_counted(range, max_bytes, work_bytes);
+        let visible = self.state.check_visible(author, range.revision);
+        let page = visible.and_then(|()| self.state.range_counted(range, max_bytes, work_bytes));
         self.observations.counters.operations.ranges += u64::from(page.is_ok());
         self.page_response(now, range, page)
     }
@@ -162,11 +165,13 @@ impl Replica {
     pub(super) fn result_page(
         &mut self,
         now: Instant,
+        author: &Author,
         range: &Range,
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> ResponseBody {
-        let page = self.state.retained_range(range, max_bytes, work_bytes);
+        let visible = self.state.check_visible(author, range.revision);
+        let page = visible.and_then(|()| self.state.retained_range(range, max_bytes, work_bytes));
         if page.is_ok() {
             self.hold_revision_of(now, range);
         }
@@ -178,12 +183,15 @@ impl Replica {
     pub(super) fn txn_response(
         &mut self,
         now: Instant,
+        author: &Author,
         txn: &Txn,
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> RequestResult<ResponseBody> {
-        let body =
-            self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
+        let body = self
+            .state
+            .read_counted(author, txn, max_bytes, work_bytes)
+            .unwrap_or_else(ResponseBody::Error);
         if let ResponseBody::Outline(_) = body {
             // An `Outline` replaces a result that is larger than `max_bytes` or than one response.
             // The client may read that result in pages only if its own limit is larger than one
@@ -224,21 +232,25 @@ impl Replica {
         self.retention.hold_for_page(now, revision);
     }
 
-    /// Starts `watch`, and returns its first response. `is_local` is set if the request was served
-    /// without a read index from the leader.
+    /// Starts the watch that `pending` asks for, and returns its first response.
     pub(super) fn start_watch(
         &mut self,
         waiter: Waiter,
-        watch: NewWatch,
-        is_local: bool,
+        PendingRequest { author, request, .. }: PendingRequest,
     ) -> RequestResult<ResponseBody> {
-        self.watches.start(waiter, watch, self.state.changes())?;
+        let RequestBody::Watch { keys, from, previous, credit, resumed, attributed } = request.body
+        else {
+            unreachable!("the request is a watch")
+        };
+        let oldest = self.state.history_for(&author).oldest;
+        let watch = NewWatch { keys, author, from, previous, credit, resumed, attributed };
+        self.watches.start(waiter, watch, &self.state)?;
         // Only a read index from the leader shows that this node still receives commits, and a
         // local watch has none.
-        if !is_local {
+        if request.options.local_after.is_none() {
             self.watches.leader_check.on_read_served();
         }
-        Ok(ResponseBody::WatchCreated { oldest: self.state.oldest_revision() })
+        Ok(ResponseBody::WatchCreated { oldest })
     }
 
     /// Reports the revision up to which a connection's watches are complete. The report follows

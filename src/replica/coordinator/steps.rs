@@ -292,7 +292,15 @@ impl Replica {
         }
         self.leases.outages.observe(now, &mut self.raft);
         self.clock.update_grace(now, &self.raft);
-        self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
+        let unix_ms = self.time_of_day(now);
+        self.leases.propose(
+            now,
+            unix_ms,
+            &self.clock,
+            &mut self.raft,
+            &self.state,
+            &mut self.space,
+        );
         if has_arrivals {
             // Update the cluster clock now, so that a stall in this turn's disk write does not
             // count against a lease that the write grants.

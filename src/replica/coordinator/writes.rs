@@ -78,8 +78,8 @@ impl Replica {
             self.record_request(action, waiter.client, &pending.author);
         }
         // ANCHOR: propose
-        let command =
-            Command::Write { account: waiter.account, author: pending.author.clone(), write };
+        let (author, unix_ms) = (pending.author.clone(), self.time_of_day(now));
+        let command = Command::Write { account: waiter.account, author, write, unix_ms };
         let encoded = command.encode_for(self.cluster_version())?;
         let timestamp = self.cluster_time(now);
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
@@ -123,7 +123,8 @@ impl Replica {
         pending: PendingRequest,
     ) -> u64 {
         let mut work_bytes = 0;
-        let Some(Recorded { revision, outcome }) = self.state.recorded(write, &mut work_bytes)
+        let Some(Recorded { revision, outcome }) =
+            self.state.recorded(&pending.author, write, &mut work_bytes)
         else {
             self.serve(now, pending);
             return 0;
@@ -132,6 +133,15 @@ impl Replica {
         work_bytes += body.payload_bytes() as u64;
         self.responses.at(Header { revision, ..self.header() }).respond(pending.waiter(), body);
         work_bytes
+    }
+
+    /// Returns the time of day for a command that is proposed at `now`, or 0 while the cluster
+    /// version allows none.
+    pub(super) fn time_of_day(&self, now: Instant) -> u64 {
+        if self.cluster_version() < Command::ATTRIBUTION_VERSION {
+            return 0;
+        }
+        self.observations.event_log.recorder.time_of_day(now)
     }
 
     /// Returns the timestamp for an entry that is proposed at `now`.

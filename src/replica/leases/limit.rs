@@ -27,6 +27,7 @@ pub(super) fn raise(leases: &Leases, timestamp: ClusterTime, term: Term) -> Opti
         account: Account::ANONYMOUS,
         author: Author::Name(ROOT.to_owned()),
         write,
+        unix_ms: 0,
     })
 }
 

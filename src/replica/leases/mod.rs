@@ -104,10 +104,11 @@ impl LeaseKeeper {
     }
 
     /// Starts this turn's renewals, and then proposes the expiries that are due. In this order, a
-    /// renewal that arrives at the deadline still succeeds.
+    /// renewal that arrives at the deadline still succeeds. `unix_ms` is the time of day.
     pub(super) fn propose(
         &mut self,
         now: Instant,
+        unix_ms: u64,
         clock: &ClusterClock,
         raft: &mut Raft,
         state: &StateMachine,
@@ -137,7 +138,7 @@ impl LeaseKeeper {
             };
             let limit = (EXPIRIES_PER_MILLISECOND * commit_ms.max(1)).min(MAX_EXPIRIES);
             let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
-            let mut commands = self.take_expiries(cutoff, limit, state);
+            let mut commands = self.take_expiries(cutoff, limit, unix_ms, state);
             if commands.is_empty() {
                 commands.push(Command::Timestamp);
             }
@@ -157,6 +158,7 @@ impl LeaseKeeper {
         &mut self,
         cutoff: ClusterTime,
         limit: usize,
+        unix_ms: u64,
         state: &StateMachine,
     ) -> Vec<Command> {
         let leases = state.leases();
@@ -174,7 +176,7 @@ impl LeaseKeeper {
         let expiry = |id| {
             self.local.on_expiry_proposed(id);
             let version = leases.get(id).expect("a deadline has a lease").version;
-            Command::ExpireLease { id, version }
+            Command::ExpireLease { id, version, unix_ms }
         };
         ids.into_iter().map(expiry).collect()
     }

@@ -107,6 +107,11 @@ impl Recorder {
         (self.unix_origin + now.since(Instant::ZERO)).as_millis() as u64
     }
 
+    /// Returns the time of day in milliseconds since the Unix epoch, or 0 if no wall clock is set.
+    pub(crate) fn time_of_day(&self, now: Instant) -> u64 {
+        if self.unix_origin.is_zero() { 0 } else { self.unix_ms(now) }
+    }
+
     fn push(&mut self, new: Record) {
         let records = &mut self.journal.records;
         let is_same_topic = |record: &Record| record.fact.topic() == new.fact.topic();

@@ -6,7 +6,7 @@
 //! | command | code |
 //! |---|---|
 //! | `status`, and the metrics | `status.rs` and `counters.rs` |
-//! | `du` | [`Reports::respond`], which asks the store |
+//! | `du` and `log` | [`Reports::respond`], which asks the store |
 //! | `locks` | `locks.rs` |
 //! | `top` | `top.rs`. The server counts the calls, because it has the connections. |
 //! | `events` | `journal.rs`, which `event_log.rs` fills |
@@ -106,7 +106,7 @@ impl<'a> Reports<'a> {
         Ok(match request {
             R::Status => ResponseBody::Status(Box::new(self.status(now))),
             R::Usage { prefix, from } => {
-                let mut page = state.usage(prefix, from, work_bytes);
+                let mut page = state.usage(author, prefix, from, work_bytes);
                 // The size of all leases says something about other prefixes.
                 if state.require_root(author).is_err() {
                     page.lease_bytes = 0;
@@ -116,8 +116,12 @@ impl<'a> Reports<'a> {
             R::LeasedKeys { prefix, from } => {
                 self.leased_keys(now, author, prefix, from, work_bytes)?
             }
+            R::Log { keys, since_unix_ms, from } => {
+                let page = state.log(author, keys, *since_unix_ms, *from, work_bytes);
+                ResponseBody::Log(page.map_err(RequestError::Store)?)
+            }
             R::History => ResponseBody::History(
-                state.history(),
+                state.history_for(author),
                 space.quota_status(raft, state, self.names()),
             ),
             R::Hash { revision, .. } => {

@@ -114,7 +114,7 @@ impl PendingRequest {
             }
             Subject::Write(write) => matches!(write.operation, Operation::Txn(_)),
             Subject::Lease(_, keys_from) => keys_from.is_some(),
-            Subject::Leases | Subject::Txn(_) | Subject::Inspection(..) => true,
+            Subject::Leases | Subject::Txn(_) | Subject::Inspection(..) | Subject::Log(_) => true,
             // Computing the hash at a past revision reads a chunk of the history.
             Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
             Subject::Key(_)

@@ -65,6 +65,7 @@ pub(crate) fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])
         Subject::Range(range) | Subject::Page(range) => ("range", &range.keys.start),
         Subject::Txn(txn) => ("txn", first_key(txn)),
         Subject::Watch(keys) => ("watch", &keys.start),
+        Subject::Log(keys) => ("range", &keys.start),
         Subject::Inspection(prefix, _) => ("range", prefix),
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
         Subject::Renewal(_) | Subject::Renewals(_) => ("renewal", &[]),

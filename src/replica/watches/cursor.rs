@@ -60,7 +60,12 @@ pub(super) struct Cursor {
     /// All events before this position have been sent. It is not updated while the watch waits in
     /// the `RangeIndex` for a change to its keys.
     pub(super) next: Position,
+    /// Where the older part of the history ended when the watch was created. The watch needs the
+    /// role `root` until it has got there.
+    pub(super) first_recent: Revision,
     pub(super) with_previous: bool,
+    /// Whether the events come with the time and the cause of their revisions.
+    pub(super) is_attributed: bool,
     /// The bytes of events that the client is ready to receive. It is negative after a revision
     /// whose events exceeded the remaining credit.
     pub(super) credit: i64,
@@ -93,6 +98,7 @@ impl Cursor {
         let start = self.next;
         self.next = end.min(Position::end_of(history));
         let mut events = Vec::<Event>::new();
+        let mut attributions = Vec::new();
         let mut bytes = 0;
         let mut examined = 0;
         let mut needs_credit = false;
@@ -123,6 +129,10 @@ impl Cursor {
                     break;
                 }
                 self.credit -= event.payload_bytes() as i64;
+                if self.is_attributed && (events.is_empty() || self.last_sent != position.revision)
+                {
+                    attributions.push(change.attribution());
+                }
                 self.last_sent = position.revision;
                 events.push(event);
             }
@@ -131,8 +141,14 @@ impl Cursor {
         // client holds back that revision's events until it learns that no more will follow.
         let finishes_revision =
             self.last_sent == start.revision && self.next.revision > start.revision;
-        let frame = (finishes_revision || !events.is_empty())
-            .then(|| ResponseBody::Events { events, complete: self.next.complete() });
+        let frame = (finishes_revision || !events.is_empty()).then(|| {
+            let complete = self.next.complete();
+            if attributions.is_empty() {
+                ResponseBody::Events { events, complete }
+            } else {
+                ResponseBody::AttributedEvents { events, complete, attributions }
+            }
+        });
         Read { frame, examined, needs_credit }
     }
 }

@@ -7,7 +7,8 @@
 //!    whose revision `R` includes every write acknowledged before the request. Events begin at
 //!    `from`, or at `R + 1` if `from` is 0. A future `from` is allowed. If `from` is below the
 //!    history, the only response is `Compacted`, unless the watch is `resumed` from an earlier
-//!    stream and this node has retained the changes.
+//!    stream and this node has retained the changes. For a user without the role `root`, the older
+//!    part of an automatic history is always `Compacted`.
 //! 2. **Events** carry the id of the `Watch` request. They are in order, unique and without gaps.
 //!    `complete` says that all events up to that revision have been sent. Events above `complete`
 //!    are the first part of a revision that later frames continue. A frame may have no events and
@@ -104,6 +105,7 @@ pub(super) struct NewWatch {
     pub(super) previous: bool,
     pub(super) credit: u32,
     pub(super) resumed: bool,
+    pub(super) attributed: bool,
 }
 
 /// Counts what this node has sent to watches since the process started.
@@ -169,9 +171,10 @@ impl Watches {
     pub(super) fn start(
         &mut self,
         waiter: Waiter,
-        NewWatch { keys, author, from, previous, credit, resumed }: NewWatch,
-        history: &History,
+        NewWatch { keys, author, from, previous, credit, resumed, attributed }: NewWatch,
+        state: &StateMachine,
     ) -> RequestResult {
+        let history = state.changes();
         let Waiter { client, account, request, .. } = waiter;
         // If a watch with this id exists, end it. The error carries the same id, so the client
         // takes it as that watch's last frame.
@@ -182,6 +185,11 @@ impl Watches {
         }
         check_not_empty(&keys).map_err(RequestError::Store)?;
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
+        let first_recent = history.first_recent_change(previous);
+        if from < first_recent && state.require_root(&author).is_err() {
+            let oldest = first_recent.max(history.watchable());
+            return Err(RequestError::Store(StoreError::Compacted { oldest }));
+        }
         if from < history.watchable() && !(resumed && history.retains(from)) {
             return Err(compacted(history));
         }
@@ -211,7 +219,9 @@ impl Watches {
             account,
             author,
             next: Position::start_of(from),
+            first_recent,
             with_previous: previous,
+            is_attributed: attributed,
             credit: credit.into(),
             last_sent: Revision(0),
         };
@@ -380,8 +390,10 @@ impl Watches {
             return;
         }
         let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
-            let verdict =
-                state.require(&cursor.author, |user| user.may_read(&cursor.keys.to_range()));
+            let verdict = state.require(&cursor.author, |user| {
+                cursor.next.revision >= cursor.first_recent
+                    && user.may_read(&cursor.keys.to_range())
+            });
             Some((id, verdict.err()?))
         }));
         let mut out = Output::new(transport, header);

@@ -35,7 +35,9 @@ impl<'a> Output<'a> {
     pub(super) fn stream(&mut self, client: ClientConnection, id: u64, body: ResponseBody) {
         self.work += STEP_WORK + body.payload_bytes() / BYTES_PER_UNIT;
         match &body {
-            ResponseBody::Events { events, .. } => self.events += events.len() as u64,
+            ResponseBody::Events { events, .. } | ResponseBody::AttributedEvents { events, .. } => {
+                self.events += events.len() as u64
+            }
             ResponseBody::Error(_) => self.errors += 1,
             _ => {}
         }

@@ -315,6 +315,7 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Lease(_)
             | ResponseBody::Leases(_)
             | ResponseBody::Usage(_)
+            | ResponseBody::Log(_)
             | ResponseBody::LeasedKeys(_)
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)

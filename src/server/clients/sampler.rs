@@ -229,8 +229,10 @@ impl Sampler {
         let subject = body.properties().subject;
         let key = kind_and_key(subject).and_then(|(_, key)| {
             // Only a range can start at the empty key. Otherwise the request has no key.
-            let is_range =
-                matches!(subject, Subject::Range(_) | Subject::Page(_) | Subject::Watch(_));
+            let is_range = matches!(
+                subject,
+                Subject::Range(_) | Subject::Page(_) | Subject::Watch(_) | Subject::Log(_)
+            );
             (is_range || !key.is_empty()).then_some(key)
         });
         let bytes_in = subject.payload_bytes() as u64;
@@ -309,7 +311,8 @@ impl Sampler {
     /// Notes a frame of a watch, for [`end_turn`](Self::end_turn).
     pub(crate) fn on_frame(&mut self, client: ClientConnection, frame: &Response) {
         if let Some(sampling) = &mut self.sampling
-            && matches!(&frame.body, ResponseBody::Events { events, .. } if !events.is_empty())
+            && matches!(&frame.body, ResponseBody::Events { events, .. }
+                | ResponseBody::AttributedEvents { events, .. } if !events.is_empty())
         {
             sampling.frames.push(((client, frame.id), frame.body.payload_bytes()));
         }

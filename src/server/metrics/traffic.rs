@@ -45,7 +45,9 @@ impl Kind {
             Subject::Write(_) => Kind::Write,
             Subject::Key(_) => Kind::Get,
             Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
-            Subject::Range(_) | Subject::Page(_) | Subject::Inspection(..) => Kind::Scan,
+            Subject::Range(_) | Subject::Page(_) | Subject::Inspection(..) | Subject::Log(_) => {
+                Kind::Scan
+            }
             Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) | Subject::Renewals(_) => {
                 Kind::Lease
             }

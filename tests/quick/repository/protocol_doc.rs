@@ -221,6 +221,7 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
         previous: false,
         credit: 65_536,
         resumed: false,
+        attributed: false,
     };
     let events = vec![Event::new(EventKind::Put, pair("red", 46, 2), None)];
     let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(30) });

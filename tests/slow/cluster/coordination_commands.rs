@@ -456,3 +456,37 @@ fn full_table_of_named_sessions_is_announced_and_its_error_has_the_remedy() -> R
     expect(&cluster, "session|close|order-0", 0, &json!({}))?;
     expect(&cluster, next, 0, &json!({ "sum": 1025 })).map(drop)
 }
+
+#[test]
+fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotten() -> Result<()> {
+    use kvstore::client::{KeyRange, Revision, WatchOptions};
+
+    let cluster = bootstrapped(1)?;
+    expect(&cluster, "history", 0, &json!({ "automatic": true }))?;
+    expect(&cluster, "history|--max-age|1h", 0, &json!({ "automatic": false }))?;
+    expect(&cluster, "history|--max-age|auto", 0, &json!({ "automatic": true }))?;
+    for command in ["put app/a 1", "put app/b 2", "put other 3", "delete --prefix app/"] {
+        ensure!(kv(&cluster, 0, command)?.status == 0);
+    }
+    let text = kv(&cluster, 0, "log app/ --prefix --since 1h")?.text().to_string();
+    let ends = ["CHANGE", "put app/a = 1", "put app/b = 2", "delete 2 keys, first app/a", "Z)."];
+    ensure!(text.lines().count() == ends.len(), "{text}");
+    ensure!(text.lines().zip(ends).all(|(line, end)| line.ends_with(end)), "{text}");
+
+    let client = cluster.client_of(0)?;
+    let log = client.log(KeyRange::key("app/a"), None)?.value;
+    ensure!(log.entries.len() == 2 && log.entries[0].attribution.time().is_some(), "{log:?}");
+    for asks in [false, true] {
+        let options = WatchOptions::default().with_from(Revision(2)).with_attribution(asks);
+        let mut watcher = client.watch(KeyRange::key("app/a"), options)?;
+        for entry in &log.entries {
+            let changes = watcher.next().context("the watch has ended")??;
+            ensure!((changes.attribution == entry.attribution) == asks, "{changes:?}");
+        }
+    }
+
+    expect(&cluster, "history|--forget", 0, &json!({ "oldest_revision": 5, "bytes": 0 }))?;
+    expect(&cluster, "log|app/a", 0, &json!({ "type": "summary", "oldest_revision": 6 }))?;
+    expect(&cluster, "watch|app/a|--from|5", 4, &json!({ "error": "compacted" }))?;
+    Ok(())
+}

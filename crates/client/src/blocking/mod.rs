@@ -18,7 +18,7 @@ pub use self::admin::Admin;
 pub use self::handles::{Lease, Lock, Mirror, Observer, Scan, Watcher};
 use super::core::{Error, Reply, Result, WatchOptions, WriteId};
 use super::operations::{
-    AsyncClient, Backup, BackupError, BackupOptions, Comparison, Consistency, Deadline,
+    AsyncClient, Backup, BackupError, BackupOptions, ChangeLog, Comparison, Consistency, Deadline,
     Destination, KeyChange, MemberChange, Members, Options, PendingChange, Replacement, Update,
 };
 use super::shared::Mode;
@@ -140,6 +140,12 @@ impl Client {
         fn history() -> HistoryInfo;
         /// Sets how long a revision stays in the history.
         fn set_history_age(max_age: Duration) -> ();
+        /// Selects the history's rule in a new cluster.
+        fn set_automatic_history() -> ();
+        /// Drops every value that has been deleted or overwritten so far.
+        fn forget_history() -> ();
+        /// Returns who has changed `keys`, and when.
+        fn log(keys: KeyRange, since: Option<std::time::SystemTime>) -> ChangeLog;
         /// Limits the history to `max_bytes`.
         fn set_history_limit(max_bytes: u64) -> ();
         /// Grants a lease that the caller must renew.

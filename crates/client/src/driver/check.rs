@@ -36,6 +36,8 @@ pub(crate) fn check_operation(operation: &Operation) -> Result<()> {
         | Operation::Compact { .. }
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
+        | Operation::SetAutomaticHistory
+        | Operation::ForgetHistory
         | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }
@@ -50,6 +52,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
             check_length("range bound", start.len(), MAX_BOUND_BYTES)
         }
+        RequestBody::Log { keys, .. } => check_keys(keys),
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
         | RequestBody::LeasedKeys { prefix, from } => {

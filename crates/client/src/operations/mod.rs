@@ -13,6 +13,7 @@ macro_rules! part {
 pub(crate) use part;
 
 mod backup;
+mod change_log;
 mod deadline;
 mod leases;
 mod locks;
@@ -42,6 +43,7 @@ use kvstore_tls::Credential;
 
 pub(crate) use self::backup::Destination;
 pub use self::backup::{Backup, BackupError, BackupOptions, BackupProgress};
+pub use self::change_log::ChangeLog;
 pub use self::deadline::Deadline;
 pub use self::leases::AsyncLease;
 pub use self::locks::{AsyncLock, AsyncObserver};

@@ -95,10 +95,23 @@ impl AsyncClient {
         self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
     }
 
-    /// Sets how long a revision stays in the history after the next revision is created. The
-    /// default is ten minutes.
+    /// Sets how long a revision stays in the history after the next revision is created. This
+    /// replaces the [automatic](Self::set_automatic_history) rule.
     pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>> {
         Ok(self.write(Operation::SetHistoryAge { max_age_ms: millis(max_age) }).await?.map(|_| ()))
+    }
+
+    /// Selects the history's rule in a new cluster. It keeps ten minutes for every user. For the
+    /// role `root`, it keeps up to 30 days while it is below 32 MiB and an eighth of the quota.
+    pub async fn set_automatic_history(&self) -> Result<Reply<()>> {
+        Ok(self.write(Operation::SetAutomaticHistory).await?.map(|_| ()))
+    }
+
+    /// Drops every value that has been deleted or overwritten so far. Unlike
+    /// [`compact`](Self::compact), this includes the values that the newest revision has replaced,
+    /// and ends the watches and scans that still need them.
+    pub async fn forget_history(&self) -> Result<Reply<()>> {
+        Ok(self.write(Operation::ForgetHistory).await?.map(|_| ()))
     }
 
     /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions

@@ -55,7 +55,7 @@ impl AsyncClient {
         revision: Revision,
         create_by: Option<Instant>,
     ) -> AsyncWatcher {
-        let options = WatchOptions { from: revision.next(), previous: false };
+        let options = WatchOptions::default().with_from(revision.next());
         let id = self.shared().update(|state| {
             let id = state.driver.dispatcher.watch(keys, options, create_by);
             state.driver.dispatcher.watches.mark_start_reached(id);

@@ -5,6 +5,7 @@
 
 pub(crate) mod configuration;
 pub(crate) mod coordination;
+pub(crate) mod history;
 mod since;
 pub(crate) mod txn;
 pub(crate) mod users;
@@ -18,6 +19,7 @@ use configuration::{ExportArguments, FollowArguments, ImportArguments, RevertArg
 use coordination::{
     ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments,
 };
+use history::{HistoryArguments, LogArguments};
 use kvstore_cli::{GenerateFlags, Part, part_of_list};
 use kvstore_client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore_client::{Error, Rejection};
@@ -59,10 +61,8 @@ impl CommandArguments {
                         | LeaseCommand::Limit { .. }
                 )
                 | ClientCommand::Compact { .. }
-                | ClientCommand::History { max_bytes: Some(_), .. }
-                | ClientCommand::History { max_age: Some(_), .. }
                 | ClientCommand::Session(SessionCommand::Close { .. })
-        )
+        ) || matches!(&self.command, ClientCommand::History(history) if history.is_write())
     }
 
     /// Returns whether the command has an argument that `--hex` applies to.
@@ -85,6 +85,7 @@ impl CommandArguments {
                 | ClientCommand::Elect(_)
                 | ClientCommand::Locks { .. }
                 | ClientCommand::Du { .. }
+                | ClientCommand::Log(_)
                 | ClientCommand::User(UserCommand::Add(_))
                 | ClientCommand::Role(RoleCommand::Grant { .. } | RoleCommand::Revoke(_))
                 | ClientCommand::Session(SessionCommand::Close { .. })
@@ -276,6 +277,11 @@ pub(crate) enum ClientCommand {
         #[arg(value_parser = clap::value_parser!(u16).range(1..))]
         limit: u16,
     },
+    /// Print who changed a key, and when
+    ///
+    /// Prints each revision in the history that changed KEY, oldest first. Times are in UTC. Needs
+    /// read permission for the keys. Only the role root sees the older part of the history.
+    Log(LogArguments),
     /// Drop the history below a revision
     Compact {
         /// The oldest revision to keep
@@ -285,15 +291,7 @@ pub(crate) enum ClientCommand {
     /// Print or limit the history
     ///
     /// Prints the oldest revision that can be read or watched, and the size and age of the history.
-    History {
-        /// First set how long a revision is kept after the next one, such as 1h [initially 10m]
-        #[arg(long, value_name = "D")]
-        #[arg(value_parser = coordination::parse_duration, conflicts_with = "max_bytes")]
-        max_age: Option<Duration>,
-        /// First limit the history to N bytes [initially only the quota limits it]
-        #[arg(long, value_name = "N")]
-        max_bytes: Option<u64>,
-    },
+    History(HistoryArguments),
     /// Print a table of the nodes
     ///
     /// LAG is the number of committed entries that a node has not applied yet.

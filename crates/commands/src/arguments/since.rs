@@ -1,4 +1,4 @@
-//! The option `--since` of `events`. Times are in UTC, like those that `events` prints.
+//! The option `--since` of `events` and `log`. Times are in UTC, like those that they print.
 
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;

@@ -1,4 +1,4 @@
-//! The commands for transactions, watches, leases, elections and the history.
+//! The commands for transactions, watches, leases and elections.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,7 +13,7 @@ use kvstore_client::{Error, WatchOptions, WriteId};
 use kvstore_core::time::millis;
 use kvstore_core::types::{LeaseId, Revision, fnv1a};
 use kvstore_process::stdout;
-use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
+use kvstore_protocol::client::{KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
 
 use super::contact::{CHECK_INTERVAL, Contact, REPORT_AFTER};
@@ -224,37 +224,6 @@ impl Runner<'_> {
             }
         }
         Ok(DONE)
-    }
-
-    /// Prints the state of the history, after setting the limit that is given, if any.
-    pub(super) fn history(
-        &mut self,
-        max_age: Option<Duration>,
-        max_bytes: Option<u64>,
-    ) -> Result<u8, Failure> {
-        if let Some(max_age) = max_age {
-            self.writer()?.set_history_age(max_age)?;
-        }
-        if let Some(max_bytes) = max_bytes {
-            self.writer()?.set_history_limit(max_bytes)?;
-        }
-        let reply = self.client.history()?;
-        let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms, .. } = reply.value;
-        let more = json!({
-            "oldest_revision": oldest.0,
-            "bytes": bytes,
-            "max_bytes": max_bytes,
-            "age_ms": age_ms,
-            "max_age_ms": max_age_ms,
-        });
-        let max_age_ms =
-            if max_age_ms == u64::MAX { "unlimited".to_owned() } else { max_age_ms.to_string() };
-        let words = format!(
-            "oldest_revision={oldest} revision={} bytes={bytes} max_bytes={max_bytes} \
-             age_ms={age_ms} max_age_ms={max_age_ms}",
-            reply.revision
-        );
-        done(self.output.print_result(&reply, more, words))
     }
 }
 

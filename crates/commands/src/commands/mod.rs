@@ -4,6 +4,7 @@
 mod contact;
 mod coordination;
 mod follow;
+mod history;
 mod inspection;
 mod replacement;
 mod top;
@@ -149,7 +150,8 @@ impl Runner<'_> {
                 let reply = self.writer()?.compact(Revision(*revision))?;
                 done(self.output.done(&reply))
             }
-            ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
+            ClientCommand::Log(log) => self.log(log),
+            ClientCommand::History(history) => self.history(history),
             ClientCommand::Status => self.status(),
             ClientCommand::Top(flags) => self.top(flags),
             ClientCommand::Events { since } => self.events(since.unwrap_or(0)),

@@ -169,7 +169,7 @@ impl Report {
 }
 
 /// Formats a time in UTC, as the nodes' logs do.
-fn format_time(unix_ms: u64) -> String {
+pub(crate) fn format_time(unix_ms: u64) -> String {
     let time = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     format!("{:.3}", time.unwrap_or(Timestamp::MAX))
 }

@@ -6,6 +6,7 @@
 //! JSON, bytes are a string if they are valid UTF-8. Otherwise they are hexadecimal, and the field
 //! name gets the suffix `_hex`.
 
+mod change_log;
 mod coordination;
 mod inspection;
 mod replacement;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision, Sequence};
-use kvstore_wire::codec::Writer;
-use kvstore_wire::layout::{UpTo, formats, layout, to_bytes};
+use kvstore_wire::codec::{DecodeError, DecodeResult, Reader, Writer};
+use kvstore_wire::layout::{Field, UpTo, formats, layout, to_bytes};
 
 use super::range::detach;
 use super::response::{RequestError, RequestResult};
@@ -132,6 +132,11 @@ pub enum Operation {
     },
     /// Changes the users, the roles, or whether authentication is on.
     ChangeUsers(Box<UserChange>),
+    /// Makes the history keep ten minutes for every user, and as many weeks as fit into a small
+    /// size for the role `root`. `SetHistoryAge` ends that.
+    SetAutomaticHistory,
+    /// Drops the whole history, including the values that the newest revision has replaced.
+    ForgetHistory,
 }
 
 /// The result of applying a write. Negative results are also cached and returned again for retries.
@@ -187,6 +192,8 @@ pub enum Command {
         author: Author,
         /// The write itself.
         write: Write,
+        /// The leader's time of day, as in [`Attribution::unix_ms`](super::Attribution::unix_ms).
+        unix_ms: u64,
     },
     /// Changes the login tokens, or the root password.
     Users(UserCommand),
@@ -204,6 +211,8 @@ pub enum Command {
         /// The index of the last entry that had granted or renewed the lease when the leader
         /// decided to expire it.
         version: LogIndex,
+        /// The leader's time of day, as for a write.
+        unix_ms: u64,
     },
     /// Changes nothing, and only records the cluster time in the log. The next leader resumes the
     /// clock from there.
@@ -282,6 +291,8 @@ impl Operation {
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
+            | Operation::SetAutomaticHistory
+            | Operation::ForgetHistory
             | Operation::SetLeaseLimit { .. } => 0,
         }
     }
@@ -314,6 +325,8 @@ impl Operation {
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
+            | Operation::SetAutomaticHistory
+            | Operation::ForgetHistory
             | Operation::SetLeaseLimit { .. } => {}
         }
     }
@@ -334,11 +347,16 @@ layout! {
         11 => SetHistoryAge { max_age_ms },
         13 => ChangeUsers(change),
         #[since(5)] 14 => Add { key: Key, amount; #[since(6)] ttl_ms },
+        #[since(6)] 15 => SetAutomaticHistory,
+        #[since(6)] 16 => ForgetHistory,
     }
 }
 formats! { part Operation }
 
 impl Command {
+    /// The first cluster version in which a revision has a time and a cause.
+    pub const ATTRIBUTION_VERSION: u32 = 6;
+
     /// Returns whether this command turns authentication on if it succeeds.
     pub fn enables_authentication(&self) -> bool {
         match self.as_write().map(|write| &write.operation) {
@@ -350,7 +368,7 @@ impl Command {
     /// Returns the command for a write from a client without a certificate or a user.
     #[must_use]
     pub fn anonymous(write: Write) -> Self {
-        Self::Write { account: Account::ANONYMOUS, author: Author::Anonymous, write }
+        Self::Write { account: Account::ANONYMOUS, author: Author::Anonymous, write, unix_ms: 0 }
     }
 
     /// Returns the write in this command, if it is one.
@@ -394,16 +412,43 @@ impl Command {
 
 layout! {
     enum Command "command" {
-        1 => Write { account, author, write },
+        1 => Write { account, unix_ms: TimeOfDay, author, write },
         3 => ExpireSessions,
         6 => RenewLeases(ids),
         9 => SetStorageLimits(limits),
         12 => Users(command),
-        13 => ExpireLease { id, version },
+        13 => ExpireLease { id, version, unix_ms: TimeOfDay },
         14 => Timestamp,
     }
 }
 formats! { whole Command }
+
+/// The codec for a command's time of day: nothing if it is 0, and otherwise a marker and the time.
+/// It cannot be an optional field of a write, because the operation may end with such fields.
+struct TimeOfDay;
+
+impl TimeOfDay {
+    /// No [`Author`], which follows the time in a write, starts with this byte.
+    const MARKER: u8 = 0xFF;
+}
+
+impl Field<u64> for TimeOfDay {
+    fn put(unix_ms: &u64, out: &mut Writer) {
+        if *unix_ms != 0 {
+            out.require_cluster_version(Command::ATTRIBUTION_VERSION);
+            out.u8(Self::MARKER);
+            out.u64(*unix_ms);
+        }
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<u64> {
+        if bytes.peek() != Some(Self::MARKER) {
+            return Ok(0);
+        }
+        bytes.u8()?;
+        Some(bytes.u64()?).filter(|unix_ms| *unix_ms != 0).ok_or(DecodeError::Invalid(name))
+    }
+}
 
 layout! {
     enum Outcome "outcome" {

@@ -9,6 +9,7 @@
 //! Requests may be pipelined. Each response carries its request's id, and responses may arrive out
 //! of order. A watch is a stream: it gets many responses with the same id.
 
+mod change_log;
 mod command;
 mod export;
 mod inspection;
@@ -29,6 +30,7 @@ mod store_error;
 mod txn;
 pub mod users;
 
+pub use change_log::{Actor, Attribution, LogCursor, LogEntry, LogPage};
 pub use command::{
     Command, MAX_MISMATCH_BYTES, NAMED_SESSIONS_ADVICE, Operation, Outcome, SESSION_GRACE,
     SESSION_LIFETIME, SESSION_WINDOW, StorageLimits, Write,

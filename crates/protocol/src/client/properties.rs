@@ -72,6 +72,8 @@ pub enum Subject<'a> {
     Txn(&'a Txn),
     /// A new watch of these keys.
     Watch(&'a KeyRange),
+    /// One page of the changes to these keys.
+    Log(&'a KeyRange),
     /// A lease, and the key from which to list its keys, if any.
     Lease(&'a LeaseId, &'a Option<Bytes>),
     /// The list of all leases.
@@ -100,7 +102,8 @@ impl Subject<'_> {
             Self::Key(key) | Self::Lease(_, Some(key)) => key.len(),
             Self::Range(Range { keys, .. })
             | Self::Page(Range { keys, .. })
-            | Self::Watch(keys) => keys.payload_bytes(),
+            | Self::Watch(keys)
+            | Self::Log(keys) => keys.payload_bytes(),
             Self::Txn(txn) => txn.payload_bytes(),
             Self::Inspection(prefix, from) => prefix.len() + from.len(),
             Self::Lease(_, None)
@@ -142,6 +145,7 @@ impl RequestBody {
             R::Read { txn, stale: false } => (Any, Read, &[Limitable], Txn(txn)),
             R::Read { txn, stale: true } => (Given, Stale, &[Limitable], Txn(txn)),
             R::Watch { keys, .. } => (Any, Read, &[], Watch(keys)),
+            R::Log { keys, .. } => (Any, Read, &[], Log(keys)),
             R::WatchCredit { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::CancelWatch { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::WatchProgress => (Any, Now, &[Unjoined], Status),
@@ -209,6 +213,7 @@ impl RequestBody {
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Usage { .. } => matches!(response, Usage(_)),
             Self::LeasedKeys { .. } => matches!(response, LeasedKeys(_)),
+            Self::Log { .. } => matches!(response, Log(_)),
             Self::Status => matches!(response, Status(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),
@@ -248,11 +253,13 @@ impl Operation {
         let effects: &[Effect] = match self {
             Self::Add { ttl_ms: Some(_), .. } => &[AddsData, StartsTtl],
             Self::Put { .. } | Self::CompareAndSet { .. } | Self::Add { .. } => &[AddsData],
-            Self::Delete { .. } | Self::Compact { .. } => &[OnlyRemoves],
+            Self::Delete { .. } | Self::Compact { .. } | Self::ForgetHistory => &[OnlyRemoves],
             Self::GrantLease { .. } => &[AddsData, ManagesLease, StartsTtl],
             Self::RevokeLease { .. } => &[OnlyRemoves, ManagesLease],
             Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::ChangeUsers(_) => &[],
-            Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
+            Self::SetHistoryLimit { .. }
+            | Self::SetHistoryAge { .. }
+            | Self::SetAutomaticHistory => &[],
             // A transaction can be long, so examine it only for the effect in question.
             Self::Txn(txn) => match effect {
                 AddsData => return txn.has_put(),

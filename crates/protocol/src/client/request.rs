@@ -15,7 +15,7 @@ use super::response::RequestError;
 use super::store_error::StoreError;
 use super::txn::{Op, Txn};
 use super::users::{Requester, Secret, UserQuery};
-use super::{ExportStep, LeaseBatch, MemberChange, SeenMembers, UsageCursor};
+use super::{ExportStep, LeaseBatch, LogCursor, MemberChange, SeenMembers, UsageCursor};
 use crate::limited_fields::Key;
 
 /// A request from a client to a node.
@@ -204,6 +204,18 @@ pub enum RequestBody {
         /// Whether this request continues an earlier stream of the same watch. It may then start
         /// below the oldest revision, if the node still has the changes of a recent compaction.
         resumed: bool,
+        /// Whether the events come with the time and the cause of their revisions, as
+        /// [`AttributedEvents`](super::ResponseBody::AttributedEvents).
+        attributed: bool,
+    },
+    /// Reads one page of a summary of the revisions that have changed a key range.
+    Log {
+        /// The keys whose changes to list.
+        keys: KeyRange,
+        /// Omits the revisions whose time, in milliseconds since the Unix epoch, is below this.
+        since_unix_ms: u64,
+        /// Where the page starts.
+        from: LogCursor,
     },
     /// Lets the node send more events of a watch. It gets no response.
     WatchCredit {
@@ -338,6 +350,7 @@ impl RequestBody {
             RequestBody::Get { key, .. } => detach(key),
             RequestBody::Range { range: Range { keys, .. }, .. }
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
+            | RequestBody::Log { keys, .. }
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
@@ -409,7 +422,7 @@ layout! {
         15 => RenewLease { id },
         16 => LeaseInfo { id, keys_from: Option<UpTo<MAX_BOUND_BYTES>> },
         17 => ListLeases,
-        18 => Watch { keys, from, previous, credit, resumed },
+        18 => Watch { keys, from, previous, credit, resumed; attributed },
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,
@@ -427,5 +440,6 @@ layout! {
         42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
         44 => Journal(request),
+        45 => Log { keys, since_unix_ms, from },
     }
 }

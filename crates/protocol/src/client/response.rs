@@ -7,6 +7,7 @@ use kvstore_wire::cluster_version::Release;
 use kvstore_wire::entry::SnapshotId;
 use kvstore_wire::layout::{Displayed, UpTo, formats, layout, to_bytes};
 
+use super::change_log::{Attribution, LogEntry, LogPage};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::inspection::{LeasedKeysPage, UsagePage};
@@ -141,6 +142,17 @@ pub enum ResponseBody {
         /// All of the watch's events up to and including this revision have now been sent.
         complete: Revision,
     },
+    /// Takes the place of [`Events`](Self::Events) that has events, for a watch that has asked.
+    AttributedEvents {
+        /// The events, ordered by revision.
+        events: Vec<Event>,
+        /// All of the watch's events up to and including this revision have now been sent.
+        complete: Revision,
+        /// One item for each revision in `events`, in the same order.
+        attributions: Vec<Attribution>,
+    },
+    /// One page of the changes to a key range.
+    Log(LogPage),
     /// The progress of all watches of this connection. The node sends it on request, and with id 0
     /// about every 100 ms. It never overtakes events.
     WatchProgress {
@@ -165,9 +177,11 @@ pub struct HistoryInfo {
     /// How long a revision is kept after the next revision is created, in milliseconds of cluster
     /// time.
     pub max_age_ms: u64,
+    /// Whether revisions beyond that age are kept for the role `root`, while they are small.
+    pub is_automatic: bool,
 }
 
-layout! { sized struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
+layout! { sized struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms; is_automatic } }
 
 /// The state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -332,6 +346,15 @@ impl ResponseBody {
             ResponseBody::Events { events, .. } => {
                 ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
             }
+            ResponseBody::AttributedEvents { events, attributions, .. } => {
+                let events = events.iter().map(Event::payload_bytes).sum::<usize>();
+                ITEM_BYTES
+                    + events
+                    + attributions.iter().map(Attribution::payload_bytes).sum::<usize>()
+            }
+            ResponseBody::Log(page) => {
+                ITEM_BYTES + page.entries.iter().map(LogEntry::payload_bytes).sum::<usize>()
+            }
             _ => ITEM_BYTES,
         }
     }
@@ -370,6 +393,8 @@ layout! {
         34 => Usage(page: Displayed),
         35 => LeasedKeys(page: Displayed),
         36 => Journal(journal: Displayed),
+        37 => AttributedEvents { events, complete, attributions },
+        38 => Log(page),
     }
 }
 

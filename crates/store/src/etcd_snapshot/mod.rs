@@ -12,6 +12,7 @@
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
 //! | `meta` | `kvstoreCluster`, which etcd ignores | the writing cluster's id, big-endian |
 //! | `meta` | `kvstoreLastEntry`, likewise | the term and index of the last entry, big-endian |
+//! | `meta` | `kvstoreHistory`, likewise | the limits of the history, from cluster version 6 on |
 //! | `kvstoreSessions`, which etcd ignores | a kind and a position | see [`sessions`] |
 //!
 //! The `key` bucket is etcd's history. It has every change since the last compaction, and the
@@ -41,6 +42,7 @@ const ALARM_BUCKET: &[u8] = b"alarm";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 const CLUSTER: &[u8] = b"kvstoreCluster";
+const HISTORY: &[u8] = b"kvstoreHistory";
 const LAST_ENTRY: &[u8] = b"kvstoreLastEntry";
 /// The index of the last applied entry of etcd's log, in the files that kvstore writes. etcd's
 /// restore replaces it, and so does every write of etcd.

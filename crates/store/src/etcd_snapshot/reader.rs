@@ -11,15 +11,18 @@ use kvstore_core::types::{ClusterId, LeaseId, LogIndex, NodeId, Revision, Term};
 use kvstore_protocol::client::{
     DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota,
 };
+use kvstore_wire::layout::take_whole;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
     ALARM_BUCKET, APPLIED_INDEX, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error,
-    FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LAST_ENTRY, LEASE_BUCKET, LeaseRecord,
-    MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION, parse_revision_key, sessions, users,
+    FINISHED_COMPACTION, HISTORY, KEY_BUCKET, KeyValueRecord, LAST_ENTRY, LEASE_BUCKET,
+    LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION, parse_revision_key, sessions,
+    users,
 };
+use crate::keyspace::HistoryLimits;
 use crate::quota::LEASE_BYTES;
 use crate::store::Hash64;
 use crate::{BuildError, StateBuilder, StateMachine};
@@ -74,6 +77,7 @@ struct Meta {
     is_index_exact: bool,
     cluster: ClusterId,
     last_entry: Option<(Term, LogIndex)>,
+    history: HistoryLimits,
 }
 
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
@@ -173,8 +177,8 @@ impl EtcdSnapshot {
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let Meta { compacted, finished, applied_index, is_index_exact, cluster, last_entry } =
-            read_meta(&mut database, meta)?;
+        let meta = read_meta(&mut database, meta)?;
+        let Meta { compacted, finished, applied_index, is_index_exact, cluster, .. } = meta;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
         if index.revision > Self::MAX_REVISION {
             return Err(Error::Revision(index.revision));
@@ -203,6 +207,7 @@ impl EtcdSnapshot {
             |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let mut state = builder.finish();
+        state.keyspace.history.limits = meta.history;
         state.users.table = users::read(&mut database, user_buckets, &mut warnings)?.into();
         let count = state.leases.len();
         let limit = state.leases.limit;
@@ -216,7 +221,7 @@ impl EtcdSnapshot {
             state,
             revision,
             cluster,
-            last_entry: last_entry.filter(|_| applied_index == APPLIED_INDEX),
+            last_entry: meta.last_entry.filter(|_| applied_index == APPLIED_INDEX),
             file_bytes,
             has_checksum,
             is_bumped,
@@ -330,6 +335,7 @@ fn read_meta(
         is_index_exact: false,
         cluster: ClusterId(0),
         last_entry: None,
+        history: HistoryLimits::default(),
     };
     database.for_each(bucket, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
@@ -345,6 +351,9 @@ fn read_meta(
         } else if entry.key == CLUSTER {
             meta.cluster =
                 ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
+        } else if entry.key == HISTORY {
+            let damaged = entry.damaged("the limits of the history cannot be decoded");
+            meta.history = take_whole(entry.value.clone()).map_err(|_| damaged)?;
         } else if entry.key == LAST_ENTRY
             && let ([term, index], []) = entry.value.as_chunks()
         {

@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, LogIndex, Revision, Term};
+use kvstore_wire::layout::to_bytes;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltWriter, Bucket};
 use super::{
-    APPLIED_INDEX, CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord,
-    LAST_ENTRY, LEASE_BUCKET, LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key,
-    sessions, users,
+    APPLIED_INDEX, CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, HISTORY, KEY_BUCKET,
+    KeyValueRecord, LAST_ENTRY, LEASE_BUCKET, LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION,
+    revision_key, sessions, users,
 };
+use crate::keyspace::HistoryLimits;
 use crate::store::Store;
 use crate::{Leases, StateMachine};
 
@@ -45,11 +47,13 @@ impl EtcdSnapshotWriter {
         let revision = state.revision();
         let end = revision.next();
         let last_entry = (state.leases.term(), state.index());
+        // Release 0.5 ignores the limits, and would read another state from the same file.
+        let limits = (state.rules_version != 0).then_some(state.changes().limits);
         let is_corrupt = Arc::default();
         let buckets = [
             (KEY_BUCKET, key_bucket(state.keyspace.store, revision, Arc::clone(&is_corrupt))),
             (LEASE_BUCKET, lease_bucket(state.leases)),
-            (META_BUCKET, meta_bucket(end, state.cluster, last_entry)),
+            (META_BUCKET, meta_bucket(end, state.cluster, last_entry, limits)),
             (sessions::BUCKET, sessions::bucket(state.sessions, state.cluster_time)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
@@ -142,13 +146,21 @@ fn lease_bucket(leases: Leases) -> Bucket {
 }
 
 /// Returns a bucket that records a compaction at `revision`, and that the data comes from
-/// the log of `cluster`, up to the entry with this `term` and `index`.
-fn meta_bucket(revision: Revision, cluster: ClusterId, (term, index): (Term, LogIndex)) -> Bucket {
-    Bucket::of(vec![
+/// the log of `cluster`, up to the entry with this `term` and `index`. It also has the `limits` of
+/// the history, if any are given.
+fn meta_bucket(
+    revision: Revision,
+    cluster: ClusterId,
+    (term, index): (Term, LogIndex),
+    limits: Option<HistoryLimits>,
+) -> Bucket {
+    let mut entries = vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (CLUSTER.to_vec(), cluster.0.to_be_bytes().to_vec()),
         (LAST_ENTRY.to_vec(), [term.0, index.0].map(u64::to_be_bytes).concat()),
         (b"consistent_index".to_vec(), APPLIED_INDEX.to_be_bytes().to_vec()),
-    ])
+    ];
+    entries.extend(limits.map(|limits| (HISTORY.to_vec(), to_bytes(&limits).to_vec())));
+    Bucket::of(entries)
 }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, Revision};
-use kvstore_protocol::client::{Event, EventKind, KeyRange, RangeEnd};
+use kvstore_protocol::client::{Actor, Attribution, Event, EventKind, KeyRange, RangeEnd};
 
 use crate::store::{KeyValues, Leaf, Pair, Span, shrink};
 
@@ -52,8 +52,18 @@ pub(super) struct Mark {
     pub(super) revision: Revision,
     pub(super) timestamp: ClusterTime,
     pub(super) before: Sums,
-    /// The index in `Chunk::changes` of the revision's first change in this chunk.
-    change: usize,
+    /// See [`Attribution::unix_ms`].
+    unix_ms: u64,
+    /// The index of the revision's cause in `Chunk::actors`.
+    actor: u16,
+    change: u16,
+}
+
+impl Mark {
+    /// Returns the index in `Chunk::changes` of the revision's first change in this chunk.
+    fn change(&self) -> usize {
+        self.change.into()
+    }
 }
 
 /// Consecutive changes of the history.
@@ -75,13 +85,16 @@ pub(super) struct Chunk {
     changes: Vec<(u16, Kind)>,
     by_key: [Vec<u16>; 3],
     marks: Vec<Mark>,
+    /// The distinct causes of the revisions, and their indexes in sorted order.
+    actors: Vec<Actor>,
+    by_actor: Vec<u16>,
 }
 
 /// One put or deletion of one key, borrowed from a [`History`](super::History).
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
     mark: &'a Mark,
-    pairs: &'a KeyValues,
+    chunk: &'a Chunk,
     at: usize,
     kind: Kind,
 }
@@ -106,7 +119,7 @@ impl<'a> Change<'a> {
 
     /// Returns the key that was changed.
     pub fn key(&self) -> &'a [u8] {
-        self.pairs.key(self.at)
+        self.chunk.pairs.key(self.at)
     }
 
     /// Returns the change as a watch event. It includes the key's previous state if `with_previous`
@@ -123,6 +136,12 @@ impl<'a> Change<'a> {
         Event { kind, pair: pair.to_key_value(), previous }
     }
 
+    /// Returns the time of day and the cause of the change's revision.
+    pub fn attribution(&self) -> Attribution {
+        let actor = self.chunk.actors[usize::from(self.mark.actor)].clone();
+        Attribution { unix_ms: self.mark.unix_ms, actor }
+    }
+
     /// Returns the timestamp of the change's log entry.
     pub(crate) fn timestamp(&self) -> ClusterTime {
         self.mark.timestamp
@@ -130,13 +149,13 @@ impl<'a> Change<'a> {
 
     /// Returns the key's state before the change, or `None` if the change created it.
     pub fn previous(&self) -> Option<Pair<'a>> {
-        (self.kind != Kind::Create).then(|| self.pairs.pair(self.at))
+        (self.kind != Kind::Create).then(|| self.chunk.pairs.pair(self.at))
     }
 
     /// Returns the key's state after the change, or `None` if the change deleted it.
     pub fn pair(&self) -> Option<Pair<'a>> {
         (self.kind != Kind::Delete)
-            .then(|| self.pairs.pair(self.at + usize::from(self.kind == Kind::Update)))
+            .then(|| self.chunk.pairs.pair(self.at + usize::from(self.kind == Kind::Update)))
     }
 }
 
@@ -177,11 +196,14 @@ impl Chunk {
     pub(super) fn push(
         &mut self,
         (revision, timestamp): (Revision, ClusterTime),
+        attribution: &Attribution,
         before: Sums,
         [previous, new]: [Option<Pair<'_>>; 2],
     ) {
         if self.marks.last().is_none_or(|last| last.revision != revision) {
-            self.marks.push(Mark { revision, timestamp, before, change: self.changes.len() });
+            let (unix_ms, actor) = (attribution.unix_ms, self.index_of(&attribution.actor));
+            let change = self.changes.len() as u16;
+            self.marks.push(Mark { revision, timestamp, before, unix_ms, actor, change });
         }
         let kind = match (previous, new) {
             (None, _) => Kind::Create,
@@ -202,13 +224,23 @@ impl Chunk {
         index.insert(if is_last { index.len() } else { index.partition_point(is_earlier) }, at);
     }
 
+    /// Returns the index of `actor` in `actors`, and adds it if it is new.
+    fn index_of(&mut self, actor: &Actor) -> u16 {
+        let found = self.by_actor.binary_search_by_key(&actor, |at| &self.actors[usize::from(*at)]);
+        let place = found.unwrap_or_else(|place| {
+            self.by_actor.insert(place, self.actors.len() as u16);
+            self.actors.push(actor.clone());
+            place
+        });
+        self.by_actor[place]
+    }
+
     /// Returns the changes at and after `position`.
     pub(super) fn tail(&self, (revision, nth): Position) -> Tail<'_> {
         if (revision, nth) <= self.first {
             return Tail { chunk: self, mark: 0, change: 0 };
         }
-        let start_of =
-            |mark: usize| self.marks.get(mark).map_or(self.changes.len(), |mark| mark.change);
+        let start_of = |mark: usize| self.marks.get(mark).map_or(self.changes.len(), Mark::change);
         let mark = self.marks.partition_point(|mark| mark.revision < revision);
         let skipped = match self.marks.get(mark) {
             Some(found) if found.revision == revision => {
@@ -240,21 +272,21 @@ impl<'a> Tail<'a> {
 
     /// Returns the changes, oldest first.
     pub(super) fn changes(self) -> impl Iterator<Item = Change<'a>> {
-        let Chunk { pairs, changes, marks, .. } = self.chunk;
+        let Chunk { changes, marks, .. } = self.chunk;
         let mut mark = self.mark;
         (self.change..changes.len()).map(move |change| {
-            if marks.get(mark + 1).is_some_and(|next| next.change == change) {
+            if marks.get(mark + 1).is_some_and(|next| next.change() == change) {
                 mark += 1;
             }
             let (at, kind) = changes[change];
-            Change { mark: &marks[mark], pairs, at: at.into(), kind }
+            Change { mark: &marks[mark], chunk: self.chunk, at: at.into(), kind }
         })
     }
 
     /// Returns the tail's first change and all its changes to `keys`, oldest first. If searching
     /// the index would not save time, it returns every change of the tail instead.
     pub(super) fn candidates(self, keys: &Span) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
-        let Chunk { first, pairs, changes, marks, by_key, .. } = self.chunk;
+        let Chunk { first, changes, marks, by_key, .. } = self.chunk;
         let mut consecutive = self.change..changes.len();
         let mut selected = Vec::new();
         let mut searched = 0;
@@ -276,7 +308,7 @@ impl<'a> Tail<'a> {
         }
         let mut mark = self.mark;
         consecutive.chain(selected).map(move |index| {
-            let has_begun = |mark: &Mark| mark.change <= index;
+            let has_begun = |mark: &Mark| mark.change() <= index;
             if marks.get(mark + 2).is_some_and(has_begun) {
                 mark = marks.partition_point(has_begun) - 1;
             } else if marks.get(mark + 1).is_some_and(has_begun) {
@@ -285,8 +317,8 @@ impl<'a> Tail<'a> {
             let in_earlier_chunks = if mark == 0 { first.1 as usize } else { 0 };
             let (at, kind) = changes[index];
             Candidate {
-                change: Change { mark: &marks[mark], pairs, at: at.into(), kind },
-                nth: in_earlier_chunks + index - marks[mark].change,
+                change: Change { mark: &marks[mark], chunk: self.chunk, at: at.into(), kind },
+                nth: in_earlier_chunks + index - marks[mark].change(),
                 examined: 1 + std::mem::take(&mut searched),
             }
         })
@@ -302,9 +334,9 @@ impl<'a> Tail<'a> {
         let Chunk { first, pairs, changes, marks, by_key, .. } = self.chunk;
         let change_at = move |at: &u16| {
             let index = changes.partition_point(|(other, _)| other < at);
-            let mark = &marks[marks.partition_point(|mark| mark.change <= index) - 1];
-            let is_first = mark.change == index && (index > 0 || first.1 == 0);
-            (Change { mark, pairs, at: (*at).into(), kind }, is_first)
+            let mark = &marks[marks.partition_point(|mark| mark.change() <= index) - 1];
+            let is_first = mark.change() == index && (index > 0 || first.1 == 0);
+            (Change { mark, chunk: self.chunk, at: (*at).into(), kind }, is_first)
         };
         let is_before = |at: &u16| {
             let order = pairs.key((*at).into()).cmp(start.0);

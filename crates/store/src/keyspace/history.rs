@@ -8,13 +8,17 @@
 //! A compaction only moves the replicated start of the history. The changes before it are
 //! *retained* until the node calls [`History::release`], so that its watches and scans can finish
 //! reading them.
+//!
+//! An *automatic* history does not compact a revision that reaches the age limit. The revision
+//! moves into the *older part*, which only the role `root` may read, and which has its own limits.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use kvstore_core::types::{ClusterTime, Revision};
-use kvstore_protocol::client::HistoryInfo;
+use kvstore_protocol::client::{Actor, Attribution, HistoryInfo};
+use kvstore_wire::layout::layout;
 
 use super::chunk::{Candidate, Change, Chunk, KeyAndRevision, Kind, Mark, Position, Sums, Tail};
 use crate::store::{Hash64, Hashed, Pair, SharedValue, Span};
@@ -22,6 +26,12 @@ use crate::store::{Hash64, Hashed, Pair, SharedValue, Span};
 /// How long a revision stays readable after the next revision has replaced it, unless the cluster
 /// sets another time. Kubernetes compacts every five minutes, to the revision of five minutes ago.
 pub const DEFAULT_HISTORY_AGE_MS: u64 = 10 * 60 * 1000;
+
+/// The limits on the older part of an automatic history. It is dropped beyond this age, and while
+/// the whole history exceeds this size or the quota divided by this number.
+const OLDER_AGE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+const OLDER_BYTES: u64 = 32 << 20;
+const OLDER_QUOTA_DIVISOR: u64 = 8;
 
 /// The history is cut in steps of `1 / SLACK_DIVISOR` of its limits, so that most writes drop
 /// nothing.
@@ -32,12 +42,15 @@ const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
 /// If the newest revision alone exceeds the size limit of the history, a watch can still start at
 /// it, unless its changes also exceed this size.
 const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
-/// The bytes that each revision adds to the size of the history besides its pairs: the size of a
-/// [`Mark`].
+/// The bytes that each revision adds to the size of the history besides its pairs, and the further
+/// bytes if it has an attribution. Together they are the size of a [`Mark`]. They are separate
+/// because nodes of release 0.5 count only the first, and all nodes must compact alike.
 const MARK_BYTES: u64 = 40;
-/// The hash seeds (domains) of one change and of the whole history.
+const ATTRIBUTION_BYTES: u64 = 8;
+/// The hash seeds (domains) of one change, of the whole history and of one attribution.
 const CHANGE_DOMAIN: u64 = 20;
 const HISTORY_DOMAIN: u64 = 21;
+const ATTRIBUTION_DOMAIN: u64 = 29;
 
 /// The changes up to revision [`History::newest`]. Cloning copies one pointer per chunk, and the
 /// clone does not see later changes or compactions.
@@ -57,12 +70,19 @@ pub struct History {
     /// How large and how old the history may become. Lowering a limit drops nothing by itself:
     /// [`History::trim`] enforces the limits at the end of the log entry.
     pub(crate) limits: HistoryLimits,
+    /// The oldest revision that is not in the older part, or 0 if there has been no such part. It
+    /// stays if the history stops being automatic, so that nothing becomes readable again.
+    pub(crate) recent: Revision,
     /// The sums over all changes ever appended.
     appended: Sums,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     retained: Start,
-    /// The revisions that were replaced before this time have been compacted.
+    /// The changes before this revision must not be retained.
+    forgotten: Revision,
+    /// The age limit has been applied to the revisions that were replaced before this time.
     expired_before: ClusterTime,
+    /// The attribution of the changes that are appended next.
+    pub(crate) attribution: Attribution,
 }
 
 /// The cluster's settings for how much history it keeps.
@@ -70,11 +90,14 @@ pub struct History {
 pub(crate) struct HistoryLimits {
     pub(crate) max_bytes: u64,
     pub(crate) max_age_ms: u64,
+    pub(crate) is_automatic: bool,
 }
+
+layout! { struct HistoryLimits { max_bytes, max_age_ms, is_automatic } }
 
 impl Default for HistoryLimits {
     fn default() -> Self {
-        Self { max_bytes: u64::MAX, max_age_ms: DEFAULT_HISTORY_AGE_MS }
+        Self { max_bytes: u64::MAX, max_age_ms: DEFAULT_HISTORY_AGE_MS, is_automatic: false }
     }
 }
 
@@ -107,9 +130,12 @@ impl History {
             newest,
             open: 0,
             limits,
+            recent: Revision(0),
             appended: Sums::default(),
             retained: start,
+            forgotten: Revision(0),
             expired_before: ClusterTime::ZERO,
+            attribution: Attribution::default(),
         }
     }
 
@@ -123,6 +149,12 @@ impl History {
     #[inline]
     pub fn watchable(&self) -> Revision {
         self.start.watchable
+    }
+
+    /// Returns the first revision whose changes reveal nothing of the older part, or 0 if there is
+    /// no such part. The values that the oldest recent revision has replaced belong to that part.
+    pub fn first_recent_change(&self, with_previous: bool) -> Revision {
+        Revision(self.recent.0 + u64::from(with_previous && self.recent != Revision(0)))
     }
 
     /// Returns the store's revision.
@@ -188,25 +220,27 @@ impl History {
             .take_while(|candidate| candidate.change.revision() <= self.newest)
     }
 
-    /// Returns the key, the revision and the size in bytes of each change that is not compacted,
-    /// ordered by key and then by revision, from `start` onwards. All sizes add up to
-    /// [`History::bytes`].
+    /// Returns the key, the revision and the size in bytes of each change that is neither compacted
+    /// nor before `oldest`, ordered by key and then by revision, from `start` onwards. If `oldest`
+    /// is 0, all sizes add up to [`History::bytes`].
     ///
     /// This merges the indexes of all chunks, so the call searches every chunk even if the caller
     /// takes only one item.
     pub(crate) fn sizes_by_key<'a>(
         &'a self,
+        oldest: Revision,
         start: KeyAndRevision<'_>,
     ) -> impl Iterator<Item = (KeyAndRevision<'a>, u64)> + use<'a> {
         let mut indexes = Vec::new();
-        for tail in self.tails((self.watchable(), 0)) {
+        for tail in self.tails((self.watchable().max(oldest), 0)) {
             let kinds = [Kind::Create, Kind::Update, Kind::Delete];
             indexes.extend(kinds.map(|kind| tail.by_key(kind, start)));
         }
         let count = indexes.len();
         let mut next_of = move |index: usize| {
             let (change, is_first) = indexes[index].next()?;
-            let bytes = change_bytes([change.previous(), change.pair()], is_first);
+            let attribution = is_first.then(|| change.attribution());
+            let bytes = change_bytes([change.previous(), change.pair()], attribution.as_ref());
             Some(Reverse(((change.key(), change.revision()), bytes, index)))
         };
         let mut heads: BinaryHeap<_> = (0..count).filter_map(&mut next_of).collect();
@@ -296,21 +330,27 @@ impl History {
         self.start.compacted
     }
 
-    /// Describes the history at the cluster time `now`, when it may take `free_bytes`.
-    pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64) -> HistoryInfo {
-        let age_ms =
-            self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
-        let max_bytes = self.limits.max_bytes.min(free_bytes);
-        let max_age_ms = self.limits.max_age_ms;
-        HistoryInfo { oldest: self.oldest(), bytes: self.bytes(), max_bytes, age_ms, max_age_ms }
+    /// Describes the history at the cluster time `now`, when it may take `free_bytes`, for a reader
+    /// that may read no revision below `oldest`.
+    pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64, oldest: Revision) -> HistoryInfo {
+        let first = self.mark(self.watchable().max(oldest));
+        HistoryInfo {
+            oldest: self.oldest().max(oldest),
+            bytes: self.bytes(),
+            max_bytes: self.limits.max_bytes.min(free_bytes),
+            age_ms: first.map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0)),
+            max_age_ms: self.limits.max_age_ms,
+            is_automatic: self.limits.is_automatic,
+        }
     }
 
     /// Returns a hash of the changes, the revisions and the limits.
     pub(crate) fn digest(&self) -> u64 {
         let Start { compacted, watchable, .. } = self.start;
-        let HistoryLimits { max_bytes, max_age_ms } = self.limits;
-        let numbers =
-            [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, self.sum_of_hashes()];
+        let HistoryLimits { max_bytes, max_age_ms, is_automatic } = self.limits;
+        // This adds 0 below cluster version 6, so that the digest is that of older releases.
+        let sum = self.sum_of_hashes().wrapping_add((self.recent.0 << 1) | u64::from(is_automatic));
+        let numbers = [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, sum];
         Hash64::new(HISTORY_DOMAIN).numbers(&numbers).finish()
     }
 
@@ -330,6 +370,18 @@ impl History {
         Hash64::new(CHANGE_DOMAIN).numbers(&numbers).finish()
     }
 
+    /// Returns what the attribution of `revision` adds to [`History::sum_of_hashes`], which is 0 if
+    /// it has none.
+    pub(crate) fn hash_attribution(revision: Revision, attribution: &Attribution) -> u64 {
+        let hash = Hash64::new(ATTRIBUTION_DOMAIN).numbers(&[revision.0, attribution.unix_ms]);
+        match &attribution.actor {
+            Actor::Unknown if attribution.unix_ms == 0 => 0,
+            Actor::Unknown => hash.number(0).finish(),
+            Actor::User(name) => hash.number(1).bytes(name.as_bytes()).finish(),
+            Actor::LeaseEnd => hash.number(2).finish(),
+        }
+    }
+
     /// Returns the size of the changes from `revision` onwards, in bytes.
     pub(crate) fn bytes_from(&self, revision: Revision) -> u64 {
         self.appended.bytes - self.sums_before(revision.max(self.retained.watchable)).bytes
@@ -341,12 +393,13 @@ impl History {
         self.search(self.retained.watchable, |revision| self.bytes_from(revision) <= bytes)
     }
 
-    /// Returns the revision that was current just before `time`, or the oldest one if that is
-    /// later.
-    fn current_before(&self, time: ClusterTime) -> Revision {
-        self.search(self.oldest(), |revision| {
+    /// Returns the revision that was current just before `time`, or `None` if the history has no
+    /// change from before that time.
+    fn current_before(&self, time: ClusterTime) -> Option<Revision> {
+        let revision = self.search(self.oldest(), |revision| {
             self.mark(revision.next()).is_none_or(|next| next.timestamp >= time)
-        })
+        });
+        (self.mark(revision.max(self.watchable()))?.timestamp < time).then_some(revision)
     }
 
     /// Returns the first revision from `low` onwards that passes `test`, or the revision after the
@@ -406,20 +459,36 @@ impl History {
             self.chunks.push_back(Arc::new(Chunk::new(position)));
         }
         let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
-        chunk.push((revision, timestamp), before, [previous, new]);
+        chunk.push((revision, timestamp), &self.attribution, before, [previous, new]);
         chunk.run_start = run_start;
-        self.appended.bytes += change_bytes([previous, new], nth == 0);
+        let attribution = (nth == 0).then_some(&self.attribution);
+        self.appended.bytes += change_bytes([previous, new], attribution);
         let hashes = pairs.map(|pair| pair.map(|hashed| hashed.hash));
         let [previous, new] = hashes.map(Option::unwrap_or_default);
         chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
         let hash = Self::hash_change(position, timestamp, hashes);
-        self.appended.digest = before.digest.wrapping_add(hash);
+        let attributed = attribution.map_or(0, |it| Self::hash_attribution(revision, it));
+        self.appended.digest = before.digest.wrapping_add(hash).wrapping_add(attributed);
+    }
+
+    /// Sets the age limit, or makes the history automatic if `max_age_ms` is `None`.
+    pub(crate) fn set_age(&mut self, max_age_ms: Option<u64>) {
+        self.limits.is_automatic = max_age_ms.is_none();
+        self.limits.max_age_ms = max_age_ms.unwrap_or(DEFAULT_HISTORY_AGE_MS);
+        // The same time can have another effect under the new rule.
+        self.expired_before = ClusterTime::ZERO;
+    }
+
+    /// Compacts all changes, and makes the next [`History::release`] free them.
+    pub(crate) fn forget(&mut self) {
+        self.compact_keeping(self.newest, 0);
+        self.forgotten = self.watchable();
     }
 
     /// Compacts the revisions that exceed the size limit or `free_bytes`, and those that are too old
-    /// at the cluster time `now`.
-    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64) {
-        let HistoryLimits { max_bytes, max_age_ms } = self.limits;
+    /// at the cluster time `now`. The size of the older part depends on `quota_bytes`.
+    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, quota_bytes: u64) {
+        let HistoryLimits { max_bytes, max_age_ms, is_automatic } = self.limits;
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
@@ -427,9 +496,22 @@ impl History {
         // nothing. So a node that has loaded a snapshot, which lacks that field, compacts the same
         // revisions.
         if time != std::mem::replace(&mut self.expired_before, time) {
-            let revision = self.current_before(time);
-            if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
+            let mut extra_ms = 0;
+            if is_automatic {
+                self.recent = self.recent.max(self.current_before(time).unwrap_or(Revision(0)));
+                extra_ms = OLDER_AGE_MS.saturating_sub(max_age_ms);
+            }
+            if let Some(revision) =
+                self.current_before(ClusterTime(time.0.saturating_sub(extra_ms)))
+            {
                 self.compact(revision);
+            }
+        }
+        let older_bytes = OLDER_BYTES.min(quota_bytes / OLDER_QUOTA_DIVISOR);
+        if is_automatic && self.compacted() < self.recent && self.bytes() > older_bytes {
+            match self.oldest_within(older_bytes - older_bytes / SLACK_DIVISOR) {
+                first if first > self.recent => self.compact(self.recent),
+                first => self.start_at(first),
             }
         }
         if self.bytes() > max_bytes {
@@ -437,10 +519,14 @@ impl History {
             if first > self.newest {
                 self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES);
             } else {
-                self.start =
-                    Start { compacted: first, watchable: first, dropped: self.sums_before(first) };
+                self.start_at(first);
             }
         }
+    }
+
+    /// Drops the changes before `first`, however large the changes of that revision are.
+    fn start_at(&mut self, first: Revision) {
+        self.start = Start { compacted: first, watchable: first, dropped: self.sums_before(first) };
     }
 
     /// Drops the changes before `revision`, which must be between the oldest and the newest
@@ -464,6 +550,7 @@ impl History {
     /// Stops retaining the compacted changes before `revision`. Returns their memory, which is
     /// freed when it is dropped.
     pub(crate) fn release(&mut self, revision: Revision) -> impl Send + use<> {
+        let revision = revision.max(self.forgotten);
         let watchable = revision.min(self.watchable());
         if watchable > self.retained.watchable {
             let dropped = if revision < self.watchable() {
@@ -486,10 +573,15 @@ impl History {
 }
 
 /// Returns what a change with this previous and new pair adds to the size of the history, in bytes.
-/// The first change of a revision also counts the revision's mark.
-fn change_bytes([previous, new]: [Option<Pair<'_>>; 2], is_first: bool) -> u64 {
+/// The first change of a revision comes with its `attribution`, and also counts its mark.
+fn change_bytes([previous, new]: [Option<Pair<'_>>; 2], attribution: Option<&Attribution>) -> u64 {
+    let mark_bytes = match attribution {
+        None => 0,
+        Some(Attribution { unix_ms: 0, actor: Actor::Unknown }) => MARK_BYTES,
+        Some(_) => MARK_BYTES + ATTRIBUTION_BYTES,
+    };
     let pairs = previous.into_iter().chain(new.map(Pair::unshared_part));
-    pairs.map(|pair| pair.stored_bytes()).sum::<u64>() + if is_first { MARK_BYTES } else { 0 }
+    pairs.map(|pair| pair.stored_bytes()).sum::<u64>() + mark_bytes
 }
 
-const _: () = assert!(size_of::<Mark>() as u64 <= MARK_BYTES);
+const _: () = assert!(size_of::<Mark>() as u64 <= MARK_BYTES + ATTRIBUTION_BYTES);

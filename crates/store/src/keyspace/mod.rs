@@ -79,9 +79,10 @@ impl Keyspace {
         });
     }
 
-    /// Returns the keys as they were at `revision`, where 0 means now.
-    pub(super) fn at(&self, revision: Revision) -> StoreResult<View<'_>> {
-        self.view(revision, self.history.oldest())
+    /// Returns the keys as they were at `revision`, where 0 means now. The revisions below `oldest`
+    /// count as compacted.
+    pub(super) fn at(&self, revision: Revision, oldest: Revision) -> StoreResult<View<'_>> {
+        self.view(revision, self.history.oldest().max(oldest))
     }
 
     /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum,
@@ -89,20 +90,20 @@ impl Keyspace {
     /// chunk, and this work is added to `work_bytes`.
     pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> StoreResult<u64> {
         let revision = if revision == Revision(0) { self.revision() } else { revision };
-        self.at(revision)?;
+        self.at(revision, Revision(0))?;
         *work_bytes += chunk::MAX_PACKED_BYTES as u64;
         let later = self.history.tails((revision.next(), 0));
         Ok(later.map(chunk::Tail::digest_change).fold(self.store.digest(), u64::wrapping_sub))
     }
 
-    fn view(&self, revision: Revision, readable: Revision) -> StoreResult<View<'_>> {
+    pub(super) fn view(&self, revision: Revision, readable: Revision) -> StoreResult<View<'_>> {
         let current = self.revision();
         let revision = if revision == Revision(0) { current } else { revision };
         if revision > current {
             return Err(StoreError::FutureRevision { current });
         }
         if revision < readable {
-            return Err(StoreError::Compacted { oldest: self.history.oldest() });
+            return Err(StoreError::Compacted { oldest: self.history.oldest().max(readable) });
         }
         Ok(View::within(self, revision.next(), 0, &[]))
     }

@@ -55,9 +55,16 @@ pub(crate) struct Budget {
     /// A read fails instead of copying a page whose [`RangeResult::payload_bytes`] would exceed
     /// this.
     max_result_bytes: Option<usize>,
+    /// The revisions below this one count as compacted for the request's user.
+    pub(crate) oldest: Revision,
 }
 
 impl Budget {
+    /// Returns a whole budget for a user that may read no revision below `oldest`.
+    pub(crate) fn starting_at(oldest: Revision) -> Self {
+        Self { oldest, ..Self::default() }
+    }
+
     /// Returns this budget with a limit on the size of the result, in bytes.
     pub(crate) fn limited_to(self, max_bytes: usize) -> Self {
         Self { max_result_bytes: Some(max_bytes), ..self }

@@ -41,7 +41,10 @@ fn large_delete_is_spread_over_calls_and_invisible_until_complete() {
     assert_eq!(driver.begin(&write), Applied::InProgress);
     let mut calls = 0;
     let applied = loop {
-        assert!(driver.state.is_busy() && driver.state.recorded(&write, &mut 0).is_none());
+        assert!(
+            driver.state.is_busy()
+                && driver.state.recorded(super::ANYONE, &write, &mut 0).is_none()
+        );
         assert_eq!(
             (driver.state.digest(), driver.state.index(), driver.events(before.next())),
             (digest, index, vec![])
@@ -157,7 +160,7 @@ fn retry_of_a_transaction_with_thousands_of_operations_gets_its_results() {
     };
     driver.restart();
     assert_eq!(driver.state.sessions.kept_bytes(), 64 + 1 + 60 + 60 * 60);
-    assert_eq!(driver.state.recorded(&write, &mut 0).unwrap().outcome, first);
+    assert_eq!(driver.state.recorded(super::ANYONE, &write, &mut 0).unwrap().outcome, first);
 }
 
 #[test]
@@ -539,7 +542,12 @@ fn limited_read_stops_once_its_result_is_too_large() {
     let mut driver = filled();
     driver.put("large", vec![0; USUAL_REQUEST_BYTES]);
     let mut work_bytes = 0;
-    let body = driver.state.read_counted(&Txn::default().then(get("large")), 1024, &mut work_bytes);
+    let body = driver.state.read_counted(
+        super::ANYONE,
+        &Txn::default().then(get("large")),
+        1024,
+        &mut work_bytes,
+    );
     assert_matches!(body, Ok(ResponseBody::Outline(_)));
     let page = driver.state.range_counted(&everything(), 1024, &mut work_bytes);
     assert_eq!(page, Err(StoreError::ResultTooLarge));
@@ -547,7 +555,10 @@ fn limited_read_stops_once_its_result_is_too_large() {
 
     driver.put("half", vec![0; 600]);
     let twice = Txn::default().then(get("half")).then(get("half"));
-    assert_matches!(driver.state.read_counted(&twice, 1024, &mut 0), Ok(ResponseBody::Outline(_)));
+    assert_matches!(
+        driver.state.read_counted(super::ANYONE, &twice, 1024, &mut 0),
+        Ok(ResponseBody::Outline(_))
+    );
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn usage(state: &StateMachine, prefix: &'static str) -> (Vec<(Bytes, SpaceUsage)
     let mut pages = 0;
     while let Some(from) = next {
         let mut work_bytes = 0;
-        let page = state.usage(prefix.as_bytes(), &from, &mut work_bytes);
+        let page = state.usage(super::ANYONE, prefix.as_bytes(), &from, &mut work_bytes);
         let estimate = state.estimate_read(&RequestBody::Usage { prefix: prefix.into(), from });
         assert!(work_bytes <= MAX_WORK_BYTES && work_bytes <= estimate + (8 << 10), "{work_bytes}");
         assert!(to_bytes(&page).len() <= page.payload_bytes().min(MAX_RESPONSE_BYTES));
@@ -40,7 +40,7 @@ fn usage(state: &StateMachine, prefix: &'static str) -> (Vec<(Bytes, SpaceUsage)
 fn assert_adds_up(state: &StateMachine) {
     let mut total = SpaceUsage::default();
     usage(state, "").0.into_iter().for_each(|(_, usage)| total += usage);
-    let lease_bytes = state.usage(b"", &UsageCursor::default(), &mut 0).lease_bytes;
+    let lease_bytes = state.usage(super::ANYONE, b"", &UsageCursor::default(), &mut 0).lease_bytes;
     assert_eq!(total.live_bytes + lease_bytes, state.live_bytes());
     assert_eq!(total.history_bytes, state.changes().bytes());
     assert_eq!(total.keys, state.key_count() as u64);

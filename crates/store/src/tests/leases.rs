@@ -51,7 +51,11 @@ impl Applier {
     }
 
     fn expiry(&self, id: LeaseId) -> Command {
-        Command::ExpireLease { id, version: self.machine.leases().get(id).unwrap().version }
+        Command::ExpireLease {
+            id,
+            version: self.machine.leases().get(id).unwrap().version,
+            unix_ms: 0,
+        }
     }
 
     fn restored(&self) -> Self {

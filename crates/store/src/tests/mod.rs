@@ -19,6 +19,7 @@ mod accounts;
 mod backups;
 mod bounds;
 mod driver;
+mod history;
 mod inspection;
 mod leases;
 mod life;
@@ -28,6 +29,7 @@ mod quota;
 mod scenarios;
 mod users;
 
+const ANYONE: &Author = &Author::Anonymous;
 const LIFETIME_MS: u64 = 1000;
 const GRACE_MS: u64 = 250;
 
@@ -124,7 +126,7 @@ fn put_of(client: &ClientId, key: Bytes, value: Bytes) -> Write {
 
 /// Returns the command for a write that `account` sent without naming a user.
 fn sent_by(account: Account, write: Write) -> Command {
-    Command::Write { account, author: Author::Anonymous, write }
+    Command::Write { account, author: Author::Anonymous, write, unix_ms: 0 }
 }
 
 fn acknowledging(write: Write, acknowledged: u64) -> Write {
@@ -275,16 +277,16 @@ fn name_that_looks_like_an_ephemeral_id_is_a_separate_session() {
 fn recorded_returns_results_but_never_rejections() {
     let mut applier = Applier::new();
     let client = ephemeral(0, 1);
-    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), None);
+    assert_eq!(applier.machine.recorded(ANYONE, &put(&client, 1), &mut 0), None);
     applier.put(&client, 1);
     let recorded = Recorded { revision: Revision(2), outcome: Outcome::Done };
-    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), Some(recorded));
+    assert_eq!(applier.machine.recorded(ANYONE, &put(&client, 1), &mut 0), Some(recorded));
     let other = write(&client, 1, compare_and_set(None, "value"));
-    assert_eq!(applier.machine.recorded(&other, &mut 0), None, "reused");
+    assert_eq!(applier.machine.recorded(ANYONE, &other, &mut 0), None, "reused");
     applier.write(acknowledging(put(&client, 2), 2));
-    assert_eq!(applier.machine.recorded(&put(&client, 1), &mut 0), None, "forgotten");
+    assert_eq!(applier.machine.recorded(ANYONE, &put(&client, 1), &mut 0), None, "forgotten");
     applier.close(&client, 3, &client);
-    assert_eq!(applier.machine.recorded(&put(&client, 2), &mut 0), None, "closed");
+    assert_eq!(applier.machine.recorded(ANYONE, &put(&client, 2), &mut 0), None, "closed");
 }
 
 // Tests of the window: the limited number of results that a session keeps for retries.
@@ -566,7 +568,7 @@ proptest! {
                 (Some(write), Applied::Written { revision, outcome, cached }) => {
                     let response = (write.operation.clone(), revision, outcome);
                     let key = (write.client.clone(), write.sequence);
-                    prop_assert_eq!(cached, before.recorded(write, &mut 0).is_some());
+                    prop_assert_eq!(cached, before.recorded(ANYONE, write, &mut 0).is_some());
                     let changed_key = !cached && write.operation.changed_key(&response.2);
                     prop_assert_eq!(
                         applier.machine.revision().0,

@@ -488,7 +488,8 @@ impl Comparison {
         else {
             return;
         };
-        let Recorded { revision, outcome } = self.driver.state.recorded(write, &mut 0).unwrap();
+        let Recorded { revision, outcome } =
+            self.driver.state.recorded(super::ANYONE, write, &mut 0).unwrap();
         assert_eq!(
             self.driver.apply(write),
             Applied::Written { revision, outcome: outcome.clone(), cached: true }

@@ -120,7 +120,10 @@ fn retried_transaction_reads_the_state_of_its_first_attempt() {
     driver.apply(&write);
     driver.put("k", "new");
     driver.restart();
-    assert_eq!(values(driver.state.recorded(&write, &mut 0).unwrap().outcome), [["old"], ["old"]]);
+    assert_eq!(
+        values(driver.state.recorded(super::ANYONE, &write, &mut 0).unwrap().outcome),
+        [["old"], ["old"]]
+    );
 }
 
 #[test]
@@ -137,12 +140,12 @@ fn retry_after_compaction_loses_its_pairs_but_keeps_its_branch_and_counts() {
     driver.compact(revision);
     let results = vec![OpResult::Range(Default::default())];
     assert_eq!(
-        driver.state.recorded(&reading, &mut 0).unwrap().outcome,
+        driver.state.recorded(super::ANYONE, &reading, &mut 0).unwrap().outcome,
         Outcome::Outline(TxnResult { succeeded: false, results })
     );
     let results = vec![OpResult::Delete { deleted: 1, previous: Vec::new() }];
     assert_eq!(
-        driver.state.recorded(&deleting, &mut 0).unwrap().outcome,
+        driver.state.recorded(super::ANYONE, &deleting, &mut 0).unwrap().outcome,
         Outcome::Txn(TxnResult { succeeded: false, results })
     );
 }

@@ -75,7 +75,12 @@ impl Driver {
     }
 
     fn write_as(&mut self, author: Author, write: &Write) -> Applied {
-        self.command(Command::Write { account: Account::ANONYMOUS, author, write: write.clone() })
+        self.command(Command::Write {
+            account: Account::ANONYMOUS,
+            author,
+            write: write.clone(),
+            unix_ms: 0,
+        })
     }
 
     fn run_as_root(&mut self, operation: Operation) -> Verdict {
@@ -204,6 +209,10 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
         }
         for (body, is_allowed) in [
             (RequestBody::Get { key: key.into(), stale: true }, reads),
+            (
+                RequestBody::Log { keys: keys.clone(), since_unix_ms: 0, from: Default::default() },
+                reads,
+            ),
             (RequestBody::Range { range: get(key), stale: false }, reads),
             (RequestBody::ResultPage { range: get(key), stale: false }, reads),
             (RequestBody::Read { txn: Txn::default().otherwise(get(key)), stale: false }, reads),
@@ -214,6 +223,7 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
                     previous: false,
                     credit: 1,
                     resumed: true,
+                    attributed: false,
                 },
                 reads,
             ),
@@ -243,6 +253,8 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
         request(Operation::SetLeaseLimit { max_leases: 1 }),
         request(Operation::SetHistoryLimit { max_bytes: 1 }),
         request(Operation::SetHistoryAge { max_age_ms: 1 }),
+        request(Operation::SetAutomaticHistory),
+        request(Operation::ForgetHistory),
         request(Operation::CloseSession { client: named("driver") }),
         RequestBody::HashPassword { name: "bob".into(), password: Secret::new("guess"), salt: 0 },
         RequestBody::Export(kvstore_protocol::client::ExportStep::Begin),

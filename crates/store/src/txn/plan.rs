@@ -41,7 +41,9 @@ pub(crate) enum Step {
     SetLeaseLimit(u64),
     Compact(Revision),
     SetHistoryLimit(u64),
-    SetHistoryAge(u64),
+    /// Sets the age limit, or makes the history automatic.
+    SetHistoryAge(Option<u64>),
+    ForgetHistory,
     CloseSession(ClientId),
     SetUsers(Arc<Table>),
 }
@@ -82,12 +84,17 @@ impl Plan {
     }
 
     /// Plans a transaction that `check_txn` has accepted. A put may attach its key only to one of
-    /// `leases`.
-    pub(crate) fn txn(keyspace: &Keyspace, txn: &Txn, leases: &Leases) -> (Self, Summary) {
+    /// `leases`, and a range may read no revision below `oldest`.
+    pub(crate) fn txn(
+        keyspace: &Keyspace,
+        txn: &Txn,
+        leases: &Leases,
+        oldest: Revision,
+    ) -> (Self, Summary) {
         let mut planner = Planner {
             keyspace,
             leases,
-            plan: Self::default(),
+            plan: Self { budget: Budget::starting_at(oldest), ..Self::default() },
             trace: Vec::new(),
             deleted: Spans::default(),
             range_error: None,
@@ -162,7 +169,8 @@ impl Planner<'_> {
         for op in txn.branch(succeeded) {
             match op {
                 Op::Range(range) => {
-                    self.range_error = self.range_error.or(self.keyspace.at(range.revision).err())
+                    let view = self.keyspace.at(range.revision, self.plan.budget.oldest);
+                    self.range_error = self.range_error.or(view.err())
                 }
                 Op::Put(put) => self.put(put)?,
                 Op::Delete(delete) => self.delete(Span::of(&delete.keys)),

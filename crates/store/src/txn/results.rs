@@ -145,8 +145,9 @@ impl<'a> Replay<'a> {
 
     /// Checks that the history still has the transaction's changes and all later ones.
     fn check_history(&self) -> StoreResult {
-        self.keyspace.at(self.revision)?;
-        let oldest = self.keyspace.history.watchable();
+        self.keyspace.at(self.revision, self.budget.oldest)?;
+        // The changes of the user's oldest revision have values from before that revision.
+        let oldest = self.keyspace.history.watchable().max(self.budget.oldest.next());
         if self.next < oldest { Err(StoreError::Compacted { oldest }) } else { Ok(()) }
     }
 
@@ -171,7 +172,7 @@ impl<'a> Replay<'a> {
                 self.check_history()?;
                 View::within(self.keyspace, self.next, self.done, &self.puts)
             }
-            past => self.keyspace.at(past)?,
+            past => self.keyspace.at(past, self.budget.oldest)?,
         };
         let pairs = self.free_bytes / KeyValue::default().payload_bytes() + 1;
         let result =

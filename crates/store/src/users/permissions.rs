@@ -151,7 +151,7 @@ impl Permissions<'_> {
             Subject::Txn(txn) => self.may_run(txn),
             Subject::Key(key) => self.readable.contains(key),
             Subject::Range(range) | Subject::Page(range) => self.may_read(&range.keys),
-            Subject::Watch(keys) => self.may_read(keys),
+            Subject::Watch(keys) | Subject::Log(keys) => self.may_read(keys),
             Subject::Inspection(prefix, _) => self.may_read(&KeyRange::prefix(prefix.clone())),
             Subject::Renewal(id) => self.may_use_lease(*id),
             // Deny a whole batch of renewals: the leader checks each of its leases separately, as a
@@ -189,6 +189,8 @@ impl Permissions<'_> {
             Operation::ChangeUsers(_)
             | Operation::Compact { .. }
             | Operation::SetHistoryAge { .. }
+            | Operation::SetAutomaticHistory
+            | Operation::ForgetHistory
             | Operation::SetHistoryLimit { .. }
             | Operation::SetLeaseLimit { .. } => false,
         }

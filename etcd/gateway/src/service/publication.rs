@@ -110,7 +110,10 @@ impl Publication {
     fn on_history_result(mut self, now: Instant, result: CallResult) -> Option<Self> {
         let max_age_ms = self.local.history_age_ms;
         match result.map(|reply| reply.value) {
-            Ok(ResponseBody::History(history, ..)) if history.max_age_ms != max_age_ms => {
+            // A new cluster has an automatic history, which etcd's settings replace.
+            Ok(ResponseBody::History(history, ..))
+                if history.is_automatic || history.max_age_ms != max_age_ms =>
+            {
                 let [old, new] = [history.max_age_ms, max_age_ms].map(|limit| match limit {
                     u64::MAX => "none".to_owned(),
                     _ => format!("{limit} ms"),

@@ -106,6 +106,8 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
         Operation::ChangeUsers(change) => ("users", format!("{change:?}")),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
+        Operation::SetAutomaticHistory => ("history age", "automatic".to_owned()),
+        Operation::ForgetHistory => ("forget history", String::new()),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
     }
 }

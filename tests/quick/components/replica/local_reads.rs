@@ -17,7 +17,14 @@ fn stale_get() -> RequestBody {
 
 fn new_watch() -> RequestBody {
     let (keys, from) = (KeyRange::prefix(""), Revision(0));
-    RequestBody::Watch { keys, from, previous: false, credit: 1 << 20, resumed: false }
+    RequestBody::Watch {
+        keys,
+        from,
+        previous: false,
+        credit: 1 << 20,
+        resumed: false,
+        attributed: false,
+    }
 }
 
 fn value(text: &'static str) -> ResponseBody {

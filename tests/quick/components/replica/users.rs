@@ -83,6 +83,7 @@ fn watch() -> RequestBody {
         previous: false,
         credit: u32::MAX,
         resumed: false,
+        attributed: false,
     }
 }
 
@@ -811,4 +812,57 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     let ResponseBody::Usage(page) = body else { panic!("{body:?}") };
     let segments = Vec::from_iter(page.segments.iter().map(|item| &item.segment[..]));
     assert_eq!((segments, page.lease_bytes), (vec![&b"lock"[..]], 0));
+}
+
+#[test]
+fn only_root_reads_and_watches_the_older_part_of_the_history() {
+    use kvstore_protocol::client::{Actor, Range, StoreError};
+
+    let disks = vec![Free::default()];
+    disks[0].users.replace(options(None));
+    let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
+    for value in ["first", "second", "third"] {
+        commit(&mut world, Operation::Put { key: "app/k".into(), value: value.into() });
+    }
+    for _ in 0..100 {
+        world.step(10_000);
+        world.settle();
+    }
+    let as_app = |body| by(Requester::user(Proof::Certificate(APP.into())), body);
+    let watch = |from, previous, resumed| RequestBody::Watch {
+        keys: KeyRange::prefix("app/"),
+        from: Revision(from),
+        previous,
+        credit: u32::MAX,
+        resumed,
+        attributed: true,
+    };
+    let range = Range::new(KeyRange::key("app/k")).with_revision(Revision(3));
+    for (body, oldest) in [
+        (RequestBody::Range { range: range.clone(), stale: false }, 4),
+        (RequestBody::ResultPage { range: range.clone(), stale: true }, 4),
+        (watch(3, false, false), 4),
+        (watch(3, false, true), 4),
+        (watch(4, true, false), 5),
+    ] {
+        let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(oldest) });
+        assert_eq!(call(&mut world, 0, as_app(body)), ResponseBody::Error(compacted));
+    }
+    let read = call(&mut world, 0, as_root(RequestBody::Range { range, stale: false }));
+    assert_matches!(read, ResponseBody::Range(page) if page.pairs[0].value == "second");
+
+    let watches =
+        [(2, as_app(watch(4, false, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
+    for (id, request, oldest, count) in watches {
+        world.ask(0, id, request);
+        world.settle();
+        let created = ResponseBody::WatchCreated { oldest: Revision(oldest) };
+        assert_eq!(body_of(&mut world, id), Some(created));
+        let body = body_of(&mut world, id);
+        let Some(ResponseBody::AttributedEvents { attributions, .. }) = body else {
+            panic!("{body:?}")
+        };
+        let actors = Vec::from_iter(attributions.into_iter().map(|it| it.actor));
+        assert_eq!(actors, vec![Actor::User(ROOT.into()); count]);
+    }
 }

@@ -22,13 +22,20 @@ fn bytes(text: &str) -> Bytes {
 fn watch_with(prefix: &str, from: u64, credit: u32) -> RequestBody {
     let keys = KeyRange::prefix(bytes(prefix));
     let from = Revision(from);
-    RequestBody::Watch { keys, from, previous: true, credit, resumed: false }
+    RequestBody::Watch { keys, from, previous: true, credit, resumed: false, attributed: false }
 }
 
 fn resume(prefix: &str, from: u64) -> RequestBody {
     let keys = KeyRange::prefix(bytes(prefix));
     let from = Revision(from);
-    RequestBody::Watch { keys, from, previous: true, credit: u32::MAX, resumed: true }
+    RequestBody::Watch {
+        keys,
+        from,
+        previous: true,
+        credit: u32::MAX,
+        resumed: true,
+        attributed: false,
+    }
 }
 
 fn watch(prefix: &str, from: u64) -> RequestBody {
@@ -595,7 +602,14 @@ fn watch_of_one_key_completes_a_large_revision_with_its_event_and_misses_no_late
     }
     let single = |from| {
         let (keys, from) = (KeyRange::key("k00/0"), Revision(from));
-        RequestBody::Watch { keys, from, previous: true, credit: u32::MAX, resumed: false }
+        RequestBody::Watch {
+            keys,
+            from,
+            previous: true,
+            credit: u32::MAX,
+            resumed: false,
+            attributed: false,
+        }
     };
     world.open_watch(0, WATCH, single(0));
     let deleted = world.change(delete_prefix("k"));

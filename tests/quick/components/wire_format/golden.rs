@@ -825,7 +825,7 @@ pub(super) fn named_write(operation: Operation) -> (Write, &'static str) {
 fn commands_that_expire_a_lease() {
     assert_bytes(&Command::Timestamp, "0E  type: only a timestamp");
     assert_bytes(
-        &Command::ExpireLease { id: LeaseId(7), version: LogIndex(0x1234) },
+        &Command::ExpireLease { id: LeaseId(7), version: LogIndex(0x1234), unix_ms: 0 },
         "0D  type: expire a lease
          07 00 00 00 00 00 00 00  id
          34 12 00 00 00 00 00 00  version",
@@ -837,7 +837,7 @@ fn commands_of_a_client_with_a_certificate() {
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     let rest = format!("{head}\n0A 09 00 00 00 00 00 00 00  operation: set the lease limit to 9");
     assert_bytes(
-        &Command::Write { account: Account(0xAB), author: Author::Anonymous, write },
+        &Command::Write { account: Account(0xAB), author: Author::Anonymous, write, unix_ms: 0 },
         &format!(
             "01  type: write
              AB 00 00 00 00 00 00 00  account

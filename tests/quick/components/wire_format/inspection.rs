@@ -1,4 +1,4 @@
-//! Proptest strategies for the requests and responses of `kv_client du` and `kv_client locks`.
+//! Proptest strategies for the requests and responses of `kv_client du`, `locks` and `log`.
 
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::*;
@@ -12,6 +12,9 @@ pub(super) fn request() -> impl Strategy<Value = RequestBody> {
     prop_oneof![
         (value(), cursor()).prop_map(|(prefix, from)| RequestBody::Usage { prefix, from }),
         (value(), value()).prop_map(|(prefix, from)| RequestBody::LeasedKeys { prefix, from }),
+        (key(), any::<u64>(), log_cursor()).prop_map(|(key, since_unix_ms, from)| {
+            RequestBody::Log { keys: KeyRange::key(key), since_unix_ms, from }
+        }),
     ]
 }
 
@@ -23,7 +26,42 @@ pub(super) fn response() -> impl Strategy<Value = ResponseBody> {
         }),
         (vec(leased_key(), 0..2), option::of(key()))
             .prop_map(|(keys, next)| ResponseBody::LeasedKeys(LeasedKeysPage { keys, next })),
+        (any::<[u64; 2]>(), vec(log_entry(), 0..2), option::of(log_cursor())).prop_map(
+            |([oldest, oldest_unix_ms], entries, next)| {
+                let oldest = Revision(oldest);
+                ResponseBody::Log(LogPage { oldest, oldest_unix_ms, entries, next })
+            }
+        ),
+        vec(attribution(), 0..3).prop_map(|attributions| ResponseBody::AttributedEvents {
+            events: Vec::new(),
+            complete: Revision(1),
+            attributions,
+        }),
     ]
+}
+
+fn log_cursor() -> impl Strategy<Value = LogCursor> {
+    any::<(u64, u32)>().prop_map(|(at, skip)| LogCursor { revision: Revision(at), skip })
+}
+
+fn attribution() -> impl Strategy<Value = Attribution> {
+    let actor =
+        prop_oneof![Just(Actor::Unknown), text().prop_map(Actor::User), Just(Actor::LeaseEnd)];
+    (any::<u64>(), actor).prop_map(|(unix_ms, actor)| Attribution { unix_ms, actor })
+}
+
+fn log_entry() -> impl Strategy<Value = LogEntry> {
+    (any::<([u64; 3], bool)>(), attribution(), key(), option::of(value())).prop_map(
+        |(([at, puts, deletes], truncated), attribution, key, value)| LogEntry {
+            revision: Revision(at),
+            attribution,
+            puts,
+            deletes,
+            key,
+            value,
+            truncated,
+        },
+    )
 }
 
 fn cursor() -> impl Strategy<Value = UsageCursor> {

@@ -121,6 +121,7 @@ impl Format for Request {
     fn ends_with_optional_fields(&self) -> bool {
         match &self.body {
             RequestBody::Write(write) => has_optional_fields(write),
+            RequestBody::Watch { .. } => true,
             RequestBody::ChangeMembers { change, .. } => {
                 matches!(change, kvstore_protocol::client::MemberChange::Replace { .. })
             }
@@ -147,7 +148,7 @@ impl Format for Command {
     }
 
     fn ends_with_optional_fields(&self) -> bool {
-        self.as_write().is_some_and(has_optional_fields)
+        matches!(self, Self::ExpireLease { .. }) || self.as_write().is_some_and(has_optional_fields)
     }
 }
 

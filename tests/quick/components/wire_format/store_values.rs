@@ -182,6 +182,7 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         1 => lease().prop_map(|id| Operation::RevokeLease { id }),
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
+        1 => select(vec![Operation::SetAutomaticHistory, Operation::ForgetHistory]),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
     ]
     .boxed()
@@ -211,13 +212,14 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
             .prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),
         (range(), any::<bool>())
             .prop_map(|(range, stale)| RequestBody::ResultPage { range, stale }),
-        (keys(), revision(), any::<(bool, u32, bool)>()).prop_map(
-            |(keys, from, (previous, credit, resumed))| RequestBody::Watch {
+        (keys(), revision(), any::<(bool, u32, bool, bool)>()).prop_map(
+            |(keys, from, (previous, credit, resumed, attributed))| RequestBody::Watch {
                 keys,
                 from,
                 previous,
                 credit,
-                resumed
+                resumed,
+                attributed
             }
         ),
         any::<(u64, u32)>().prop_map(|(watch, bytes)| RequestBody::WatchCredit { watch, bytes }),
@@ -231,6 +233,8 @@ pub(super) fn history() -> impl Strategy<Value = ResponseBody> {
         let mut history = HistoryInfo::default();
         (history.oldest, history.bytes, history.max_bytes) = (oldest, bytes, max_bytes);
         (history.age_ms, history.max_age_ms) = (age_ms, max_age_ms);
+        // The tests append unknown fields, so the last known one must be present.
+        history.is_automatic = true;
         ResponseBody::History(history, QuotaStatus::default())
     })
 }

@@ -162,7 +162,7 @@ fn request_of_an_unknown_type_is_unsupported() {
 fn option_is_rejected_on_a_request_to_which_it_does_not_apply() {
     let watch = |resumed| {
         let (keys, from) = (KeyRange::prefix(""), Revision(0));
-        RequestBody::Watch { keys, from, previous: false, credit: 1, resumed }
+        RequestBody::Watch { keys, from, previous: false, credit: 1, resumed, attributed: false }
     };
     let limited = RequestOptions { max_result_bytes: Some(1), ..RequestOptions::default() };
     let local = RequestOptions { local_after: Some(LogIndex(1)), ..RequestOptions::default() };

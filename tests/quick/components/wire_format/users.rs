@@ -184,7 +184,7 @@ fn commands_match_their_listings() {
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     for (author, lines) in authors() {
         assert_lines(
-            &Command::Write { account: Account(9), author, write: write.clone() },
+            &Command::Write { account: Account(9), author, write: write.clone(), unix_ms: 0 },
             &[&["01  type: write", NINE], lines, &[head, "0A", NINE]],
         );
     }

@@ -152,19 +152,23 @@ fn write() -> impl Strategy<Value = Write> {
     )
 }
 
+fn time_of_day() -> impl Strategy<Value = u64> {
+    prop_oneof![Just(0), any::<u64>()]
+}
+
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => write().prop_map(Command::anonymous),
-        6 => (any::<u64>(), one_of(users::authors()), write())
-            .prop_map(|(account, author, write)| {
-                Command::Write { account: Account(account), author, write }
+        6 => (any::<u64>(), one_of(users::authors()), write(), time_of_day())
+            .prop_map(|(account, author, write, unix_ms)| {
+                Command::Write { account: Account(account), author, write, unix_ms }
             }),
         2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::Timestamp),
-        1 => any::<(i64, u64)>().prop_map(|(id, version)| {
-            Command::ExpireLease { id: LeaseId(id), version: LogIndex(version) }
+        1 => (any::<(i64, u64)>(), time_of_day()).prop_map(|((id, version), unix_ms)| {
+            Command::ExpireLease { id: LeaseId(id), version: LogIndex(version), unix_ms }
         }),
         1 => any::<[u64; 3]>().prop_map(|[quota_bytes, history_bytes, live_bytes]| {
             Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes, live_bytes })

@@ -495,7 +495,7 @@ impl Contender {
 
 /// Opens the watch `id` for the changes to `keys` after a read at `revision`.
 fn watch_after(dispatcher: &mut Dispatcher, id: WatchId, keys: KeyRange, revision: Revision) {
-    let options = WatchOptions { from: revision.next(), previous: false };
+    let options = WatchOptions::default().with_from(revision.next());
     dispatcher.watches.open(id, keys, options, None);
     dispatcher.watches.mark_start_reached(id);
 }

@@ -70,7 +70,9 @@ impl Dispatcher {
             ResponseBody::WatchCreated { .. } => {
                 self.send_untracked(link, RequestBody::CancelWatch { watch: response.id });
             }
-            ResponseBody::Events { .. } | ResponseBody::WatchProgress { .. } => {
+            ResponseBody::Events { .. }
+            | ResponseBody::AttributedEvents { .. }
+            | ResponseBody::WatchProgress { .. } => {
                 self.watched_index = self.watched_index.max(response.index);
             }
             ResponseBody::ReportWanted => {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::{Revision, setters};
-use kvstore_protocol::client::{Event, KeyRange, RequestBody};
+use kvstore_protocol::client::{Attribution, Event, KeyRange, RequestBody};
 
 /// How many bytes of events a watch lets its node send ahead of the consumer. A node may exceed
 /// this by one revision, because it always finishes a revision that it has begun.
@@ -22,12 +22,15 @@ pub struct WatchOptions {
     pub from: Revision,
     /// Whether each event includes the pair that it replaced or deleted.
     pub previous: bool,
+    /// Whether to fill in [`Changes::attribution`]. A node of release 0.5 rejects such a watch.
+    pub attribution: bool,
 }
 
 impl WatchOptions {
     setters! {
         with_from(from: Revision),
         with_previous(previous: bool),
+        with_attribution(attribution: bool),
     }
 }
 
@@ -39,6 +42,9 @@ pub struct Changes {
     pub revision: Revision,
     /// The changes, in the order in which they were made. There is at least one.
     pub events: Vec<Event>,
+    /// The time and the cause of the revision. Both are unknown unless the watch has
+    /// [asked](WatchOptions::attribution) for them.
+    pub attribution: Attribution,
 }
 
 /// Turns the frames of successive streams into one sequence of whole revisions.
@@ -49,6 +55,7 @@ pub struct Changes {
 pub(super) struct Cursor {
     keys: KeyRange,
     previous: bool,
+    attributed: bool,
     /// The revision up to which all events have been received. `None` until a watch that starts at
     /// the current revision has learned which one that is.
     complete: Option<Revision>,
@@ -63,11 +70,15 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    pub(super) fn new(keys: KeyRange, WatchOptions { from, previous }: WatchOptions) -> Self {
+    pub(super) fn new(
+        keys: KeyRange,
+        WatchOptions { from, previous, attribution }: WatchOptions,
+    ) -> Self {
         let complete = from.0.checked_sub(1).map(Revision);
         Self {
             keys,
             previous,
+            attributed: attribution,
             complete,
             reached: Revision(0),
             buffer: VecDeque::new(),
@@ -87,8 +98,8 @@ impl Cursor {
         let credit = self.free_bytes();
         self.credit = credit.into();
         let from = self.complete.map_or(Revision(0), Revision::next);
-        let keys = self.keys.clone();
-        RequestBody::Watch { keys, from, previous: self.previous, credit, resumed }
+        let (keys, previous, attributed) = (self.keys.clone(), self.previous, self.attributed);
+        RequestBody::Watch { keys, from, previous, credit, resumed, attributed }
     }
 
     /// Records that a node created the stream when its store was at `revision`.
@@ -113,9 +124,17 @@ impl Cursor {
     }
 
     /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's
-    /// limit.
-    pub(super) fn on_events(&mut self, mut events: Vec<Event>) -> Result<(), EventsError> {
+    /// limit. `attributions` is empty, or has one item for each of their revisions.
+    pub(super) fn on_events(
+        &mut self,
+        mut events: Vec<Event>,
+        attributions: Vec<Attribution>,
+    ) -> Result<(), EventsError> {
         pack(&mut events);
+        // A revision that an earlier frame has begun already has its attribution.
+        let first = events.first().map(|event| event.pair.mod_revision);
+        let is_begun = self.buffer.back().is_some_and(|last| Some(last.revision) == first);
+        let mut attributions = attributions.into_iter().skip(is_begun.into());
         for event in events {
             let revision = event.pair.mod_revision;
             let bytes = event.payload_bytes() as u64;
@@ -133,7 +152,10 @@ impl Cursor {
             self.credit = self.credit.saturating_sub_unsigned(bytes);
             match self.buffer.back_mut().filter(|last| last.revision == revision) {
                 Some(last) => last.events.push(event),
-                None => self.buffer.push_back(Changes { revision, events: vec![event] }),
+                None => {
+                    let attribution = attributions.next().unwrap_or_default();
+                    self.buffer.push_back(Changes { revision, events: vec![event], attribution });
+                }
             }
         }
         Ok(())
@@ -239,8 +261,8 @@ mod tests {
         let mut cursor = Cursor::new(KeyRange::prefix(""), WatchOptions::default());
         // Filling the buffer with real events would take 1 GiB of memory.
         cursor.buffered_bytes = MAX_BUFFERED_BYTES - event.payload_bytes() as u64;
-        assert!(cursor.on_events(vec![event.clone()]).is_ok());
-        assert_matches!(cursor.on_events(vec![event]),
+        assert!(cursor.on_events(vec![event.clone()], Vec::new()).is_ok());
+        assert_matches!(cursor.on_events(vec![event], Vec::new()),
             Err(EventsError::TooLarge(message))
                 if message.contains("revision 2 exceed the limit of 1073741824 bytes"));
         assert_eq!(cursor.buffered_bytes, MAX_BUFFERED_BYTES);

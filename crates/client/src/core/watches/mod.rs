@@ -449,9 +449,15 @@ impl Watches {
         }
         let Some(id) = self.owner_of(stream) else { return false };
         self.apply_notices(id);
+        let (body, attributions) = match body {
+            ResponseBody::AttributedEvents { events, complete, attributions } => {
+                (ResponseBody::Events { events, complete }, attributions)
+            }
+            other => (other, Vec::new()),
+        };
         let failure = match body {
             ResponseBody::Events { events, complete } => {
-                match self.get_mut(id).cursor.on_events(events) {
+                match self.get_mut(id).cursor.on_events(events, attributions) {
                     Ok(()) => {
                         self.advance(id, complete);
                         return false;

@@ -21,7 +21,7 @@ impl Script {
     /// Returns a watch that starts at `from`, and whose stream `A` was created at revision 10.
     fn streaming(from: u64) -> Self {
         let mut script = Self { watches: Watches::default(), now: Instant::ZERO };
-        let options = WatchOptions { from: Revision(from), previous: false };
+        let options = WatchOptions::default().with_from(Revision(from));
         script.watches.open(
             WATCH,
             KeyRange::prefix(""),
@@ -107,12 +107,7 @@ fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
             Some((WATCH, RequestBody::Watch { resumed, .. }, _)) => resumed,
             other => panic!("not a watch request: {other:?}"),
         };
-    watches.open(
-        WATCH,
-        KeyRange::prefix(""),
-        WatchOptions { from: Revision(5), previous: false },
-        None,
-    );
+    watches.open(WATCH, KeyRange::prefix(""), WatchOptions::default().with_from(Revision(5)), None);
     assert!(!is_resumed(&mut watches, 0));
     watches.on_call_failed(WATCH, Error::NoLeader);
     assert!(!is_resumed(&mut watches, 100));
@@ -124,7 +119,7 @@ fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
     watches.open(
         WATCH,
         KeyRange::prefix(""),
-        WatchOptions { from: Revision(11), previous: false },
+        WatchOptions::default().with_from(Revision(11)),
         None,
     );
     watches.mark_reopened(WATCH);
@@ -264,7 +259,7 @@ fn progress_notice_applies_only_to_older_streams_and_a_lower_one_takes_nothing_b
     script.watches.open(
         late,
         KeyRange::prefix(""),
-        WatchOptions { from: Revision(5), previous: false },
+        WatchOptions::default().with_from(Revision(5)),
         None,
     );
     script.watches.next_call(script.now).unwrap();

@@ -1,0 +1,87 @@
+//! Formats the result of `log`.
+
+use std::io::{self, Write};
+
+use kvstore_cli::write_table;
+use kvstore_client::{Actor, ChangeLog, LogEntry, Reply};
+use serde_json::{Value, json};
+
+use super::{Output, put_bytes, row_name, scan_field};
+use crate::events::format_time;
+
+/// The most bytes of a value that a row of the table shows.
+const MAX_SHOWN_BYTES: usize = 60;
+
+impl Output {
+    /// Prints one line for each revision, and then how far back the history reaches.
+    pub(crate) fn log(&mut self, reply: &Reply<ChangeLog>) -> io::Result<()> {
+        let ChangeLog { oldest, oldest_unix_ms, entries, .. } = &reply.value;
+        if self.json {
+            entries.iter().try_for_each(|entry| self.object(entry_object(entry)))?;
+        } else if entries.is_empty() {
+            writeln!(self.out, "No changes.")?;
+        } else {
+            let heads = ["REVISION", "TIME", "USER", "CHANGE"];
+            write_table(&mut self.out, &heads, entries.iter().map(entry_row))?;
+        }
+        let time = time_of(*oldest_unix_ms);
+        let at = time.as_ref().map_or_default(|time| format!(" ({time})"));
+        let words = format!("The history reaches back to revision {oldest}{at}.");
+        let more = json!({ "type": "summary", "oldest_revision": oldest.0, "oldest_time": time });
+        self.print_result(reply, more, words)
+    }
+}
+
+fn time_of(unix_ms: u64) -> Option<String> {
+    (unix_ms != 0).then(|| format_time(unix_ms))
+}
+
+fn entry_object(entry: &LogEntry) -> Value {
+    let LogEntry { revision, attribution, puts, deletes, key, value, truncated } = entry;
+    let user = if let Actor::User(name) = &attribution.actor { Some(name) } else { None };
+    let mut object = json!({
+        "ok": true,
+        "type": "change",
+        "revision": revision.0,
+        "time": time_of(attribution.unix_ms),
+        "user": user,
+        "lease_ended": attribution.actor == Actor::LeaseEnd,
+        "puts": puts,
+        "deletes": deletes,
+    });
+    put_bytes(&mut object, "key", key);
+    if let Some(value) = value {
+        put_bytes(&mut object, "value", value);
+        object["truncated"] = json!(truncated);
+    }
+    object
+}
+
+fn entry_row(entry: &LogEntry) -> Vec<String> {
+    let user = match &entry.attribution.actor {
+        Actor::Unknown => String::new(),
+        Actor::User(name) => row_name(name.as_bytes()).into_owned(),
+        Actor::LeaseEnd => "(lease ended)".to_owned(),
+    };
+    let key = scan_field(&entry.key);
+    let change = match (entry.puts, entry.deletes, &entry.value) {
+        (1, 0, Some(value)) => format!("put {key} = {}", start_of(value)),
+        (0, 1, _) => format!("delete {key}"),
+        (puts, 0, _) => format!("put {puts} keys, first {key}"),
+        (0, deletes, _) => format!("delete {deletes} keys, first {key}"),
+        (puts, deletes, _) => format!("put {puts} and delete {deletes} keys, first {key}"),
+    };
+    let time = time_of(entry.attribution.unix_ms).unwrap_or_default();
+    vec![entry.revision.to_string(), time, user, change]
+}
+
+/// Formats the start of `value`, without cutting a character in two.
+fn start_of(value: &[u8]) -> String {
+    if value.len() <= MAX_SHOWN_BYTES {
+        return scan_field(value).into_owned();
+    }
+    let text = value.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let is_text = text.len() > MAX_SHOWN_BYTES;
+    let length = if is_text { text.floor_char_boundary(MAX_SHOWN_BYTES) } else { MAX_SHOWN_BYTES };
+    format!("{}...", scan_field(&value[..length]))
+}
