@@ -10,7 +10,7 @@ use kvstore_storage::FileDisk;
 
 use super::error::NodeError;
 use super::progress::Progress;
-use crate::server::config::{ServerConfig, Tenancy};
+use crate::server::config::ServerConfig;
 use crate::server::{Control, Ending, NodeContext, RunError, Server, StartError, Stop};
 
 /// The stack of a thread that runs a node, in bytes. It equals that of a main thread on Linux.
@@ -48,9 +48,7 @@ impl NodeThread {
     ) -> Result<Self, NodeError> {
         let (id, control) = (config.node, context.control.clone());
         let progress = Arc::<Progress>::default();
-        if config.tenancy != Tenancy::OwnProcess {
-            context.monitor = Some(progress.clone());
-        }
+        context.monitor = Some(progress.clone());
         let reports = Arc::clone(&progress);
         let name = format!("{}loop", control.threads().prefix());
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
