@@ -156,7 +156,8 @@ impl FakeNode {
             members,
             cluster_version: 1,
             protocol_version: PROTOCOL_VERSION,
-            election_timeout_ms: 150,
+            // With a raised timeout, a scheduling delay causes no request that a test does not expect.
+            election_timeout_ms: 1_000,
         };
         thread::spawn(move || {
             for stream in listener.incoming() {

@@ -315,8 +315,8 @@ impl Dispatcher {
     fn begin_hedge_delay(&self, pending: &mut Pending, leads: bool, now: Instant) -> Duration {
         let is_for_leader = pending.route == Route::Leader;
         let delay = self.known.hedge_delay(if is_for_leader { self.writes } else { self.reads });
-        // A node that relays probes the leader itself, and there is no other node to try.
-        if delay >= CALM_HEDGE_DELAY || self.known.relies_on_relay {
+        // Haste gains nothing if there is no other node to try.
+        if delay >= CALM_HEDGE_DELAY || self.known.nodes.len() == 1 {
             return delay.max(CALM_HEDGE_DELAY);
         }
         if self.leader_probe == Some(pending.id) {
