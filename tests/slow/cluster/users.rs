@@ -612,6 +612,9 @@ fn commands_alone_close_a_running_cluster_and_manage_its_users() -> Result<()> {
     for (user, words, input, status, expected) in [
         ("", "user add app --prefix app/ --read-only --password-stdin", "one\n", 0, "OK"),
         ("", "user add app --prefix jobs/ --password-stdin", "two\n", 0, "is unchanged"),
+        ("", "user add a\tb --prefix t/ --no-password", "", 2, "a user's name must"),
+        ("", "user show a\tb", "", 2, "a user's name must"),
+        ("", "user grant app a\tb", "", 2, "a role's name must"),
         ("", "user add app --no-password --json", "", 4, r#""error":"exists""#),
         ("", "auth enable --password-stdin", "", 2, "the password is empty"),
         ("", "auth status", "", 0, "authentication is off"),

@@ -33,6 +33,7 @@ impl AsyncClient {
         prefix: impl AsRef<[u8]>,
         access: Access,
     ) -> Result<Reply<bool>> {
+        user_name(name)?;
         let prefix = copy(prefix);
         if prefix.is_empty() {
             return Err(Rejection::Invalid.error("the prefix is empty: give one, such as app/"));
@@ -82,19 +83,16 @@ impl AsyncClient {
     /// Adds a user without roles. A `password` has 1 to 72 bytes. With `None`, only a certificate
     /// can name the user, who can never get a password.
     pub async fn add_user(&self, name: &str, password: Option<&[u8]>) -> Result<Reply<()>> {
-        if !is_valid_name(name) {
-            return Err(auth_error(AuthError::InvalidUserName));
-        }
         let hash = match password {
             Some(password) => Some(self.hash_password(name, password).await?),
             None => None,
         };
-        self.change_users(UserChange::AddUser(name.into(), hash)).await
+        self.change_users(UserChange::AddUser(user_name(name)?, hash)).await
     }
 
     /// Deletes a user, and ends its logins. Its roles remain.
     pub async fn delete_user(&self, name: &str) -> Result<Reply<()>> {
-        self.change_users(UserChange::DeleteUser(name.into())).await
+        self.change_users(UserChange::DeleteUser(user_name(name)?)).await
     }
 
     /// Changes a user's password, and ends its logins. A client that logs in with the old password
@@ -127,27 +125,29 @@ impl AsyncClient {
 
     /// Lists the roles of `user`. Every user may list its own.
     pub async fn roles_of(&self, user: &str) -> Result<Reply<Vec<String>>> {
-        self.names(UserQuery::RolesOf(user.into())).await
+        self.names(UserQuery::RolesOf(user_name(user)?)).await
     }
 
     /// Gives `role` to `user`. The role `root` allows everything, and need not be added first.
     pub async fn grant_role(&self, user: &str, role: &str) -> Result<Reply<()>> {
-        self.change_users(UserChange::GrantRole { user: user.into(), role: role.into() }).await
+        self.change_users(UserChange::GrantRole { user: user_name(user)?, role: role_name(role)? })
+            .await
     }
 
     /// Takes `role` from `user`.
     pub async fn revoke_role(&self, user: &str, role: &str) -> Result<Reply<()>> {
-        self.change_users(UserChange::RevokeRole { user: user.into(), role: role.into() }).await
+        self.change_users(UserChange::RevokeRole { user: user_name(user)?, role: role_name(role)? })
+            .await
     }
 
     /// Adds a role without grants.
     pub async fn add_role(&self, name: &str) -> Result<Reply<()>> {
-        self.change_users(UserChange::AddRole(name.into())).await
+        self.change_users(UserChange::AddRole(role_name(name)?)).await
     }
 
     /// Deletes a role, and takes it from all users.
     pub async fn delete_role(&self, name: &str) -> Result<Reply<()>> {
-        self.change_users(UserChange::DeleteRole(name.into())).await
+        self.change_users(UserChange::DeleteRole(role_name(name)?)).await
     }
 
     /// Lists the names of all roles, in ascending order.
@@ -158,7 +158,7 @@ impl AsyncClient {
     /// Lists the grants of `role`. Every user may list those of its own roles.
     pub async fn grants_of(&self, role: &str) -> Result<Reply<Vec<Grant>>> {
         let take = part!(ResponseBody::Users(UserReport::Grants(grants)) => grants);
-        self.call(RequestBody::Users(UserQuery::GrantsOf(role.into())), take).await
+        self.call(RequestBody::Users(UserQuery::GrantsOf(role_name(role)?)), take).await
     }
 
     /// Gives `role` this `access` to `keys`, in place of an earlier grant for the same range. The
@@ -169,12 +169,12 @@ impl AsyncClient {
         keys: KeyRange,
         access: Access,
     ) -> Result<Reply<()>> {
-        self.change_users(UserChange::Grant(role.into(), Grant { keys, access })).await
+        self.change_users(UserChange::Grant(role_name(role)?, Grant { keys, access })).await
     }
 
     /// Removes the grant of `role` for exactly the range `keys`.
     pub async fn revoke_access(&self, role: &str, keys: KeyRange) -> Result<Reply<()>> {
-        self.change_users(UserChange::Revoke(role.into(), keys)).await
+        self.change_users(UserChange::Revoke(role_name(role)?, keys)).await
     }
 
     /// Turns authentication on, and returns whether it was off. If it is on, nothing changes.
@@ -260,7 +260,7 @@ impl AsyncClient {
         #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
         let salt = rand::random();
         let password = Secret::new(password);
-        let body = RequestBody::HashPassword { name: name.into(), password, salt };
+        let body = RequestBody::HashPassword { name: user_name(name)?, password, salt };
         Ok(self.call(body, part!(ResponseBody::Users(UserReport::Hash(hash)) => hash)).await?.value)
     }
 
@@ -273,6 +273,18 @@ impl AsyncClient {
         }
         Ok(result?.header())
     }
+}
+
+/// Checks the name of a user. A node would reject an invalid one only as a malformed request.
+fn user_name(name: &str) -> Result<String> {
+    is_valid_name(name)
+        .then(|| name.to_owned())
+        .ok_or_else(|| auth_error(AuthError::InvalidUserName))
+}
+
+/// Checks the name of a role, like [`user_name`].
+fn role_name(name: &str) -> Result<String> {
+    user_name(name).map_err(|_| auth_error(AuthError::InvalidRoleName))
 }
 
 fn auth_error(error: AuthError) -> Error {
