@@ -26,6 +26,8 @@ impl AsyncClient {
     /// # Errors
     /// [`Rejection::Invalid`], before any change, if `prefix` is empty or `name` is `root`. Also if
     /// another user has the role `name`, or if the user would gain other grants with that role.
+    /// [`AuthError::RoleExists`], before any change, if the role has a different access to this
+    /// prefix. [`grant_access`](Self::grant_access) changes that.
     pub async fn add_user_with_prefix(
         &self,
         name: &str,
@@ -44,7 +46,7 @@ impl AsyncClient {
         }
         check_key(&prefix)?;
         let keys = KeyRange::prefix(prefix);
-        self.check_role_is_private(name, &keys).await?;
+        self.check_role_is_private(name, &keys, access).await?;
         let is_new = except(AuthError::UserExists, self.add_user(name, password).await)?.is_some();
         except(AuthError::RoleExists, self.add_role(name).await)?;
         self.grant_access(name, keys, access).await?;
@@ -52,8 +54,13 @@ impl AsyncClient {
     }
 
     /// Checks that the role `name` can get a grant for `keys` and go to the user of that name,
-    /// without giving any user more than that.
-    async fn check_role_is_private(&self, name: &str, keys: &KeyRange) -> Result<()> {
+    /// without giving any user more than that, and without changing an existing grant.
+    async fn check_role_is_private(
+        &self,
+        name: &str,
+        keys: &KeyRange,
+        access: Access,
+    ) -> Result<()> {
         let Some(grants) = except(AuthError::RoleNotFound, self.grants_of(name).await)? else {
             return Ok(());
         };
@@ -69,6 +76,9 @@ impl AsyncClient {
                 }
                 is_held = true;
             }
+        }
+        if grants.value.iter().any(|grant| grant.keys == *keys && grant.access != access) {
+            return Err(auth_error(AuthError::RoleExists));
         }
         match grants.value.iter().find(|grant| !is_held && grant.keys != *keys) {
             Some(other) => Err(Rejection::Invalid.error(format!(

@@ -1,6 +1,6 @@
 //! The commands `user`, `role`, `auth` and `whoami`.
 
-use kvstore_cli::print_error;
+use kvstore_cli::{print_error, shell_word};
 use kvstore_client::{Access, AuthError, Error, Grant, KeyRange, Secret, StoreError};
 use kvstore_protocol::client::users::ROOT;
 use serde_json::json;
@@ -41,7 +41,19 @@ impl Runner<'_> {
         let password = password.as_ref().map(Secret::expose);
         let access = if user.read_only { Access::Read } else { Access::ReadWrite };
         let reply = match prefix {
-            Some(prefix) => self.client.add_user_with_prefix(name, password, prefix, access)?,
+            Some(prefix) => match self.client.add_user_with_prefix(name, password, &prefix, access)
+            {
+                Err(Error::Store(StoreError::Auth(AuthError::RoleExists))) => {
+                    return Err(Failure::Usage(format!(
+                        "the role {name:?} has a different access to this prefix: to change that, \
+                         run `kv_client role grant {} {} --prefix{}`",
+                        shell_word(name.as_bytes()),
+                        shell_word(&prefix),
+                        if user.read_only { " --read-only" } else { "" }
+                    )));
+                }
+                result => result?,
+            },
             None => self.client.add_user(name, password)?.map(|()| true),
         };
         let words =
