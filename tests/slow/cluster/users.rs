@@ -571,7 +571,8 @@ fn user_with_a_prefix_is_completed_by_a_repeat_and_gives_no_user_more_than_that(
     };
     // An interrupted call has added only the user.
     root.add_user("web", Some("first".as_bytes()))?;
-    assert!(!add("web", "second", "web/")?.value);
+    assert_eq!(add("web", "second", "web/").unwrap_err().code(), "invalid");
+    assert!(!add("web", "first", "web/")?.value);
     let web = client_as(&cluster, "web", "first")?;
     web.put("web/a", "1")?;
     assert_eq!(web.put("app/a", "1").err(), Some(failure(AuthError::Denied)));
@@ -595,6 +596,8 @@ fn user_with_a_prefix_is_completed_by_a_repeat_and_gives_no_user_more_than_that(
     assert!(root.grants_of("shared")?.value.is_empty());
 
     root.add_user("certified", None)?;
+    assert_eq!(add("certified", "password", "new/").unwrap_err().code(), "invalid");
+    assert!(root.roles_of("certified")?.value.is_empty());
     assert_eq!(root.set_password("certified", "password").unwrap_err().code(), "invalid");
     root.set_password(ROOT, "new")?;
     client_as(&cluster, ROOT, "new")?.users()?;
@@ -611,7 +614,8 @@ fn commands_alone_close_a_running_cluster_and_manage_its_users() -> Result<()> {
     // Each step has a user, a command, its input, its exit status, and a part of its output.
     for (user, words, input, status, expected) in [
         ("", "user add app --prefix app/ --read-only --password-stdin", "one\n", 0, "OK"),
-        ("", "user add app --prefix jobs/ --password-stdin", "two\n", 0, "is unchanged"),
+        ("", "user add app --prefix jobs/ --password-stdin", "two\n", 2, "another password"),
+        ("", "user add app --prefix jobs/ --no-password", "", 0, "if it has a password"),
         ("", "user add a\tb --prefix t/ --no-password", "", 2, "a user's name must"),
         ("", "user show a\tb", "", 2, "a user's name must"),
         ("", "user grant app a\tb", "", 2, "a role's name must"),

@@ -25,7 +25,8 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Rejection::Invalid`], before any change, if `prefix` is empty or `name` is `root`. Also if
-    /// another user has the role `name`, or if the user would gain other grants with that role.
+    /// another user has the role `name`, if the user would gain other grants with that role, or if
+    /// the user exists and cannot log in with the given `password`.
     /// [`AuthError::RoleExists`], before any change, if the role has a different access to this
     /// prefix. [`grant_access`](Self::grant_access) changes that.
     pub async fn add_user_with_prefix(
@@ -48,6 +49,17 @@ impl AsyncClient {
         let keys = KeyRange::prefix(prefix);
         self.check_role_is_private(name, &keys, access).await?;
         let is_new = except(AuthError::UserExists, self.add_user(name, password).await)?.is_some();
+        // Each hash has a new salt, unless the password is the user's current one.
+        if !is_new
+            && let Some(password) = password
+            && self.hash_password(name, password).await?
+                != self.hash_password(name, password).await?
+        {
+            return Err(Rejection::Invalid.error(format!(
+                "the user {name:?} exists, and has another password or none: give no password to \
+                 leave it so, or delete the user first"
+            )));
+        }
         except(AuthError::RoleExists, self.add_role(name).await)?;
         self.grant_access(name, keys, access).await?;
         Ok(self.grant_role(name, name).await?.with_value(is_new))

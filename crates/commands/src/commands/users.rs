@@ -56,8 +56,12 @@ impl Runner<'_> {
             },
             None => self.client.add_user(name, password)?.map(|()| true),
         };
-        let words =
-            if reply.value { "OK" } else { "OK (the user existed, and its password is unchanged)" };
+        // A node does not reveal whether a user has a password.
+        let words = if reply.value {
+            "OK"
+        } else {
+            "OK (the user existed; if it has a password, that still works)"
+        };
         done(self.output.print_result(&reply, json!({ "created": reply.value }), words))
     }
 
