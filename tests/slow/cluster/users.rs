@@ -621,6 +621,8 @@ fn commands_alone_close_a_running_cluster_and_manage_its_users() -> Result<()> {
         ("", "user grant app a\tb", "", 2, "a role's name must"),
         ("", "user add app --prefix app/", "", 2, "role grant app app/ --prefix`"),
         ("", "user add app --prefix jobs/ --read-only", "", 2, "jobs/ --prefix --read-only`"),
+        ("", "user add root --no-password", "", 0, "OK"),
+        ("", "user passwd root --password-stdin", "first\n", 2, "--reset-root-password"),
         ("", "user add app --no-password --json", "", 4, r#""error":"exists""#),
         ("", "auth enable --password-stdin", "", 2, "the password is empty"),
         ("", "auth status", "", 0, "authentication is off"),

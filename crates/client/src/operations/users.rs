@@ -132,9 +132,13 @@ impl AsyncClient {
         if self.login_name.as_deref() != Some(name)
             && self.hash_password(name, &password).await.is_ok_and(|current| current != hash)
         {
+            let remedy = if name == ROOT {
+                "restart one node with --root-password-file and --reset-root-password"
+            } else {
+                "delete the user, and add it again"
+            };
             return Err(Rejection::Invalid.error(format!(
-                "the user {name:?} was added without a password, and cannot get one: delete the \
-                 user, and add it again"
+                "the user {name:?} was added without a password, so it has none to change: {remedy}"
             )));
         }
         Ok(reply)
