@@ -633,7 +633,7 @@ fn commands_alone_close_a_running_cluster_and_manage_its_users() -> Result<()> {
         (app, "user show app", "", 0, r#"app   read       the prefix "app/""#),
         (app, "put jobs/a 1", "", 0, "OK"),
         (app, "put app/a 1", "", 4, r#"user "app" needs write permission for the key "app/a""#),
-        (app, "du jobs/ --json", "", 0, r#""store":null"#),
+        (app, "du jobs/ --json", "", 0, r#""lease_bytes":0"#),
         (app, "du", "", 4, "read permission for all keys"),
         (app, "user grant app root", "", 4, "needs the role root"),
         (root, "role grant app --all --read-only", "", 0, "OK"),

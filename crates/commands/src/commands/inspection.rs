@@ -48,9 +48,8 @@ impl Runner<'_> {
             levels.push(level);
         }
         let store = self.client.store_size()?;
-        let shows_store = self.limited_user()?.is_none();
         drop(progress);
-        done(self.output.usage(&levels, lease_bytes, &store, shows_store))
+        done(self.output.usage(&levels, lease_bytes, &store))
     }
 
     /// Returns the client's user, unless it has the role `root` or authentication is off.

@@ -16,21 +16,20 @@ const MAX_SHOWN_VALUE_BYTES: usize = 80;
 
 impl Output {
     /// Prints `levels`, each of which breaks down the largest row of the one before, and then the
-    /// size of the whole `store` if `shows_store` is set. `lease_bytes` is the part of the store's
-    /// live data that leases take up.
+    /// size of the whole `store`. `lease_bytes` is the part of the store's live data that leases
+    /// take up.
     pub(crate) fn usage(
         &mut self,
         levels: &[Level],
         lease_bytes: u64,
         store: &Reply<(HistoryInfo, QuotaStatus)>,
-        shows_store: bool,
     ) -> io::Result<()> {
         let (history, quota) = &store.value;
         let quota_bytes = (quota.quota_bytes != u64::MAX).then_some(quota.quota_bytes);
         if self.json {
             let mut object = fields(store);
             object["levels"] = levels.iter().map(level_object).collect();
-            let sizes = json!({
+            object["store"] = json!({
                 "live_bytes": quota.live_bytes,
                 "lease_bytes": lease_bytes,
                 "quota_bytes": quota_bytes,
@@ -38,16 +37,12 @@ impl Output {
                 "max_history_bytes": quota_bytes.map(|_| history.max_bytes),
                 "alarm": (!quota.alarm.is_empty()).then_some(&quota.alarm),
             });
-            object["store"] = if shows_store { sizes } else { Value::Null };
             return self.object(object);
         }
         let mut rows = usage_rows(levels, "");
         rows.extend(levels.first().map(|level| usage_row(level.total, "(total)".to_owned())));
         let heads = ["SIZE", "LIVE", "KEYS", "HISTORY", "CHANGES", "PREFIX"];
         write_table(&mut self.out, &heads, rows)?;
-        if !shows_store {
-            return Ok(());
-        }
 
         write!(self.out, "\nThe whole store has {} of live data", size(quota.live_bytes))?;
         if lease_bytes > 0 {
