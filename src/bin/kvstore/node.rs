@@ -13,7 +13,7 @@ use anyhow::{Context, anyhow};
 use kvstore::unstable::server::config::ServerConfig;
 use kvstore::unstable::server::{StartError, prepare_process};
 use kvstore::{EmbeddedNode, Ending, NodeError, NodeErrorKind};
-use kvstore_cli::Invocation;
+use kvstore_cli::{Invocation, hide_passwords};
 use kvstore_local_cluster::cleanup::end_with;
 use kvstore_process::log_writer::{self, Format, write_with_timeout};
 use kvstore_process::{allocator, memory_limit, notify_systemd, pid_one, stdout};
@@ -25,7 +25,7 @@ use signal_hook::iterator::{Handle, Signals};
 
 use crate::advice::with_advice;
 use crate::flags::{Flags, describe};
-use crate::{exit_status, wrong_usage};
+use crate::{WRONG_USAGE, exit_status, wrong_usage};
 
 /// The pause between attempts to bind a listen address that is not available yet.
 const WAITING_PAUSE: Duration = Duration::from_millis(200);
@@ -44,19 +44,28 @@ pub(crate) fn run(
     invocation: &Invocation,
 ) -> ExitCode {
     let (has_memory_flag, format) = (flags.max_memory_bytes.is_some(), flags.log_format);
+    let start_log = || log_writer::init_with(LevelFilter::Info, format, true, Vec::new());
+    let reject = |reason: &str| {
+        let line = invocation.explain(reason);
+        if format == Format::Text {
+            return wrong_usage(&line);
+        }
+        start_log().report_failure(&hide_passwords(&line));
+        ExitCode::from(WRONG_USAGE)
+    };
     let config = match flags.into_config(memory_limit::measure_bytes()) {
         Ok(config) => config,
-        Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
+        Err(error) => return reject(&error.to_string()),
     };
     if let Some(error) = &config.peer_conflict()
         && !has_cluster(&config.data_dir)
     {
-        return wrong_usage(&invocation.explain(&describe(error)));
+        return reject(&describe(error));
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table
     // is much slower once the process has several threads.
     let prepared = prepare_process().map_err(anyhow::Error::from);
-    let log = log_writer::init_with(LevelFilter::Info, format, true, Vec::new());
+    let log = start_log();
     let result = prepared
         .and_then(|()| ends_with.map_or(Ok(()), end_with))
         .and_then(|()| serve(&config, has_memory_flag, format, is_ready_when_serving));

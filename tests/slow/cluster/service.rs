@@ -71,3 +71,14 @@ fn json_log_has_no_plain_line_even_if_the_start_fails() -> Result<()> {
     ensure!(objects.last().is_some_and(is_reason), "{failed:?}");
     Ok(())
 }
+
+#[test]
+fn json_log_reports_an_unusable_setting() -> Result<()> {
+    let cluster = prepared(1)?;
+    let mut command = cluster.command(0);
+    command.args(["--log-format", "json", "--root-password-file", "missing"]);
+    let failed = run(command, b"")?;
+    let object: Value = serde_json::from_str(&failed.stderr)?;
+    ensure!(failed.status == 2 && object["msg"].to_string().contains("missing"), "{failed:?}");
+    Ok(())
+}
