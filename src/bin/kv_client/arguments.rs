@@ -63,7 +63,8 @@ keys and values that come from variables. In `lock`, `elect` and `follow`, `--` 
 instead.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
-of those names. For the variables of etcdctl, see etcd/docs/kv-etcd.md.";
+of those names. If no option or KVSTORE_ENDPOINTS names a node, the variables of etcdctl apply \
+too.";
 
 const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -147,7 +148,7 @@ pub(crate) struct Arguments {
 pub(crate) fn from_command_line() -> Result<(ClientSettings, CommandArguments), clap::Error> {
     let mut arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
     let login = user::read(arguments.user.take()).map_err(|error| {
-        invalid(format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD"))
+        invalid(format!("cannot ask for the password ({error}): set KVSTORE_USER=NAME:PASSWORD, and leave out --user"))
     })?;
     let credential = arguments.read_credential().map_err(invalid)?;
     Ok((arguments.settings(credential, login), arguments.command))

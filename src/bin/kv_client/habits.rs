@@ -44,7 +44,7 @@ const HABITS: &[(&[&str], &str)] = &[
     (&["--consistency"], "`get --stale`"),
     (&["--print-value-only"], "`get KEY`, which prints only the value"),
     (&["--command-timeout", "--dial-timeout"], "`--timeout`"),
-    (&["--password"], "`--user NAME:PASSWORD`"),
+    (&["--password"], "`--user NAME`, which asks for it, or KVSTORE_USER=NAME:PASSWORD"),
     (&["-p"], "`--port`"),
 ];
 
