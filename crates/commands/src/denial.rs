@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use kvstore_cli::shell_word;
 use kvstore_protocol::client::users::ROOT;
 use kvstore_protocol::client::{KeyRange, Op, Txn};
 
@@ -12,6 +13,8 @@ use crate::ClientSettings;
 use crate::arguments::coordination::LeaseCommand;
 use crate::arguments::users::AuthCommand;
 use crate::arguments::{ClientCommand, SessionCommand};
+
+const ROOT_ROLE: &str = "the role root";
 
 /// Returns the message for a denial of `command`.
 pub(crate) fn explain(command: &ClientCommand, settings: &ClientSettings) -> String {
@@ -31,11 +34,13 @@ pub(crate) fn explain(command: &ClientCommand, settings: &ClientSettings) -> Str
              user only if the nodes have --client-cert-auth"
         );
     }
-    format!(
-        "permission denied: the user {user:?} needs {}. `kv_client user show NAME` lists what a \
-         user may do",
-        needed.join(", and ")
-    )
+    let needed = needed.join(", and ");
+    let denial = format!("permission denied: the user {user:?} needs {needed}");
+    if needed.starts_with(ROOT_ROLE) {
+        // No grant can replace that role, so a list of the grants would not help.
+        return denial;
+    }
+    format!("{denial}. `kv_client user show {}` lists its grants", shell_word(user.as_bytes()))
 }
 
 /// Describes what `command` needs, as in `docs/reference/users.md`, or returns `None` if any user
@@ -90,7 +95,7 @@ fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<Stri
         C::Bench(_) => (BOTH, KeyRange::prefix("bench/").to_string()),
         C::Txn(txn) => return settings.transaction(txn).ok().map(|txn| permissions_of(&txn)),
         C::Whoami | C::Auth(AuthCommand::Status) => return None,
-        _ => return Some("the role root".to_owned()),
+        _ => return Some(ROOT_ROLE.to_owned()),
     };
     Some(format!("{access} permission for {keys}"))
 }
@@ -143,12 +148,20 @@ mod tests {
                 "txn|--if|value(a) = secret|--then|put b secret|--else|get a",
                 r#"read permission for the key "a", write permission for the key "b""#,
             ),
-            ("snapshot", "the role root"),
+            ("snapshot", ROOT_ROLE),
+            ("user|show|web", ROOT_ROLE),
         ] {
             let line = Line::try_parse_from(format!("kv_client|{words}").split('|')).unwrap();
             let message = explain(&line.arguments.command, &settings);
-            let start = format!("permission denied: the user \"app\" needs {expected}. ");
-            assert!(message.starts_with(&start) && !message.contains("secret"), "{message}");
+            let hint = if expected == ROOT_ROLE {
+                ""
+            } else {
+                ". `kv_client user show app` lists its grants"
+            };
+            assert_eq!(
+                message,
+                format!("permission denied: the user \"app\" needs {expected}{hint}")
+            );
         }
     }
 }
