@@ -1,5 +1,6 @@
 //! Reads passwords from the terminal or from standard input, so that no argument shows them.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 
@@ -19,11 +20,6 @@ const MAX_LINE_BYTES: usize = 4096;
 /// otherwise twice from the terminal. A terminal on standard input also gets the prompt, because it
 /// would show the password.
 pub(crate) fn read_new(user: &str, is_on_stdin: bool) -> Result<Secret, Failure> {
-    let unreadable = |error: io::Error| {
-        Failure::Usage(format!(
-            "cannot read the new password ({error}): pipe it to --password-stdin"
-        ))
-    };
     if is_on_stdin && !io::stdin().is_terminal() {
         let mut input = Vec::new();
         stdin().take(MAX_LINE_BYTES as u64).read_to_end(&mut input).map_err(unreadable)?;
@@ -33,11 +29,19 @@ pub(crate) fn read_new(user: &str, is_on_stdin: bool) -> Result<Secret, Failure>
         }
         return Ok(Secret::new(line));
     }
-    let password = ask_password(&format!("New password for {user:?}")).map_err(unreadable)?;
+    confirm(ask_password(&format!("New password for {user:?}")).map_err(unreadable)?)
+}
+
+/// Asks for a new `password` a second time, and returns it if both are the same.
+pub(crate) fn confirm(password: Secret) -> Result<Secret, Failure> {
     if password != ask_password("Repeat it").map_err(unreadable)? {
         return Err(Failure::Usage("the two passwords differ: try again".to_owned()));
     }
     Ok(password)
+}
+
+fn unreadable(error: impl Display) -> Failure {
+    Failure::Usage(format!("cannot read the new password ({error}): pipe it to --password-stdin"))
 }
 
 /// Reads a password without showing it. The standard input is left alone, because it may hold a

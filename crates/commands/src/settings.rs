@@ -22,6 +22,8 @@ pub struct ClientSettings {
     pub credential: Option<Credential>,
     /// The user's name and password.
     pub login: Option<(String, Secret)>,
+    /// Whether that password was typed at a prompt, where a mistake cannot be seen.
+    pub is_password_typed: bool,
     /// The time limit that the user has set, or `None` for the command's default.
     pub timeout: Option<Duration>,
     /// The values of `--client-id` and `--seq`. The command validates the client id.

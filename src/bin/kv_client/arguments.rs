@@ -147,7 +147,7 @@ pub(crate) struct Arguments {
 /// for TLS. Returns an error for invalid usage, and also for `--help` and `--version`.
 pub(crate) fn from_command_line() -> Result<(ClientSettings, CommandArguments), clap::Error> {
     let mut arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
-    let login = user::read(arguments.user.take()).map_err(|error| {
+    let login = user::read(arguments.user.clone()).map_err(|error| {
         invalid(format!("cannot ask for the password ({error}): set KVSTORE_USER=NAME:PASSWORD, and leave out --user"))
     })?;
     let credential = arguments.read_credential().map_err(invalid)?;
@@ -209,6 +209,7 @@ impl Arguments {
             is_default_endpoint: self.is_default_endpoint,
             credential,
             login,
+            is_password_typed: self.user.as_ref().is_some_and(|user| !user.contains(':')),
             timeout: self.limit(),
             write_id: self.client_id.clone().zip(self.seq),
             hex: self.hex,

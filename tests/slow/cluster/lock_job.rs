@@ -354,6 +354,15 @@ fn sigint_for_kv_client_alone_does_not_reach_its_parent() -> Result<()> {
 }
 
 #[test]
+fn mistyped_password_does_not_become_that_of_root() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut shell = Shell::start(&cluster)?;
+    shell.enter("echo $((6 * 7)); $KV --user root auth enable; $KV auth status\n", "42")?;
+    shell.enter("secret\nsercet\n", "the two passwords differ")?;
+    shell.enter("", "authentication is off")
+}
+
+#[test]
 fn ctrl_c_at_the_password_prompt_restores_the_echo_and_ends_the_script() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let mut shell = Shell::start(&cluster)?;

@@ -137,6 +137,9 @@ impl Runner<'_> {
         if reply.value {
             let password = match &self.settings.login {
                 _ if is_on_stdin => Some(password::read_new(ROOT, true)?),
+                Some((name, typed)) if name == ROOT && self.settings.is_password_typed => {
+                    Some(password::confirm(typed.clone())?)
+                }
                 Some((name, password)) if name == ROOT => Some(password.clone()),
                 _ if self.settings.certified_name().as_deref() == Some(ROOT) => None,
                 _ => Some(password::read_new(ROOT, false)?),
