@@ -695,6 +695,11 @@ fn timer_backs_a_node_up_and_one_command_restores_it_with_its_settings() -> Resu
     let from_directory = format!("{stop}; rm -r 'my data'; kvstore-restore old >&2; {get}");
     ensure!(machines.run(1, &from_directory)? == "later\n");
 
+    let drop_in = r"systemctl stop kvstore; mkdir /run/systemd/system/kvstore.service.d
+        printf '[Service]\nEnvironment=KVSTORE_NODE_DATA_DIR=/var/lib/kvstore/other\n' \
+            >/run/systemd/system/kvstore.service.d/data.conf; systemctl daemon-reload";
+    machines.check(1, &format!("{drop_in}; ! {restore} 2>&1"), "a drop-in of kvstore.service")?;
+
     machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/root.password")?;
     machines.run(1, "test ! -e /etc/kvstore/node.env; test -d '/var/lib/kvstore/my data'").map(drop)
 }
