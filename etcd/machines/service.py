@@ -1,7 +1,6 @@
 """Follows docs/operating/service.md on machines that have no etcd, etcdctl, kv_etcd or gateway."""
 
 import json
-import re
 
 from debian import MEMBERS, members, wait_for_members, wait_for_success
 from guide import adapted, blocks
@@ -38,8 +37,8 @@ def wait_for_log(machine, text):
     wait_for_success(machine, f"journalctl -o cat {current} | grep -F '{text}'")
 
 
-def install_node(machine):
-    machine.run(f"rm /usr/local/bin/etcd*; N={machine.number}\n{commands('Starting a cluster')[1]}")
+def install_package(machine):
+    machine.run(f"rm /usr/local/bin/etcd*\n{commands('Starting a cluster')[1]}")
     machine.run("rm /usr/bin/kv_etcd /usr/bin/kv_gateway")
 
 
@@ -65,18 +64,18 @@ def start_cluster(lab):
     distribute, _install, start = commands("Starting a cluster")
     lab.workstation.run("rm /usr/local/bin/etcd* build/kv_etcd build/kv_gateway")
     lab.workstation.run(adapted(distribute, "make deb\n", ""))
-    in_parallel(install_node, members(lab))
+    in_parallel(install_package, members(lab))
 
     step("interrupting the first start by a crash and by a power failure")
     first, second, third = members(lab)
     for machine in first, second:
-        machine.run(start)
+        machine.run(f"N={machine.number}\n{start}")
         wait_for_log(machine, "no cluster yet")
     first.run("systemctl kill --signal KILL kvstore")
     second.run("sync")
     second.power_off()
     second.power_on()
-    third.run(start)
+    third.run(f"N=3\n{start}")
     wait_for_log(second, "this node was started to join an existing cluster")
     for machine in first, third:
         machine.run(f"test -e {MARKER}")
@@ -109,7 +108,7 @@ def replace_machine(lab):
     confirm, start = commands("Replacing a machine")
     third.replace()
     operate(lab, confirm + "scp build/kvstore_*.deb certs/ca.crt certs/root.* certs/node-3.* 10.0.0.3:")
-    install_node(third)
+    install_package(third)
     third.run(start)
     check_data(lab, "hello")
 
@@ -162,7 +161,7 @@ def save_last_copy(lab):
 def count_commands():
     """Returns the number of commands from a checkout to the application's user. One in a loop counts once."""
     script = "".join(commands("Starting a cluster") + commands("Adding an application")[:2])
-    lines = re.sub(r"\\\n|<<END.*?\nEND", "", script, flags=re.DOTALL).splitlines()
+    lines = script.replace("\\\n", "").splitlines()
     return sum(not (line == "done" or line.endswith("; do")) for line in lines)
 
 

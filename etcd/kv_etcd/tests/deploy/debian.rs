@@ -622,12 +622,22 @@ fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster(
     machines.wait_for_log(1, "kvstore", "waiting for a member of the existing cluster")
 }
 
-/// Boots one machine, and installs `kvstore` as the first of three nodes.
-fn installed_node() -> Result<Machines> {
+/// Boots one machine, installs the package, and copies the files of the first of three nodes.
+fn before_setup() -> Result<Machines> {
     let machines = Machines::boot(1)?;
     let [distribute, install, _] = blocks(NODE_GUIDE, "Starting a cluster");
     machines.workstation(distribute.strip_prefix("make deb\n").context("no `make deb`")?)?;
-    machines.run(1, &format!("N=1; cp /mnt/root@10.0.0.1:/* .\n{install}"))?;
+    machines.run(1, &format!("cp /mnt/root@10.0.0.1:/* .\n{install}"))?;
+    Ok(machines)
+}
+
+/// Sets up the node of [`before_setup`], and leaves it stopped and without data.
+fn installed_node() -> Result<Machines> {
+    let machines = before_setup()?;
+    let [_, _, setup] = blocks(NODE_GUIDE, "Starting a cluster");
+    let undo_start = "systemctl disable --now kvstore kvstore-backup.timer
+        rm -rf /run/kvstore-bootstrap /var/lib/kvstore/data";
+    machines.run(1, &format!("N=1\n{setup}{undo_start}"))?;
     Ok(machines)
 }
 
@@ -644,11 +654,29 @@ fn wait_for_node_log(machines: &Machines, text: &str) -> Result<()> {
 }
 
 #[test]
+fn setup_overwrites_nothing_and_marks_only_an_empty_machine_of_a_new_cluster() -> Result<()> {
+    let machines = before_setup()?;
+    let nodes = "1 1=10.0.0.1:9001,2=10.0.0.2:9001";
+    let check_refusal = |preparation: &str, expected: &str| {
+        machines.check(1, &format!("{preparation}; ! kvstore-setup new {nodes} 2>&1"), expected)
+    };
+    check_refusal("echo other >/etc/kvstore/ca.crt", "ca.crt exists, and differs")?;
+    check_refusal("rm /etc/kvstore/ca.crt; touch /var/lib/kvstore/old", "is not empty")?;
+    machines.run(1, "test ! -e /run/kvstore-bootstrap; test -e root.key")?;
+
+    machines.run(1, &format!("touch /run/kvstore-bootstrap; kvstore-setup join {nodes}"))?;
+    wait_for_node_log(&machines, "this node was started to join an existing cluster")?;
+    check_refusal("test ! -e root.key", "node.env exists")?;
+    let modes = "cd /etc/kvstore; stat -c %U:%a root.key node-1.key";
+    machines.check(1, modes, "root:600\nkvstore:600")
+}
+
+#[test]
 fn node_may_bootstrap_until_its_cluster_has_formed_and_never_afterwards() -> Result<()> {
     const JOINS: &str = "this node was started to join an existing cluster";
-    let machines = installed_node()?;
-    let [_, _, start] = blocks(NODE_GUIDE, "Starting a cluster");
-    machines.run(1, start)?;
+    let machines = before_setup()?;
+    let [_, _, setup] = blocks(NODE_GUIDE, "Starting a cluster");
+    machines.run(1, &format!("N=1\n{setup}"))?;
     wait_for_node_log(&machines, "no cluster yet")?;
     machines.run(1, "systemctl kill --signal KILL kvstore")?;
     machines.wait_until(1, "systemctl show -P NRestarts kvstore | grep -x 1")?;
