@@ -148,7 +148,10 @@ pub(crate) struct Arguments {
 pub(crate) fn from_command_line() -> Result<(ClientSettings, CommandArguments), clap::Error> {
     let mut arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
     let login = user::read(arguments.user.clone()).map_err(|error| {
-        invalid(format!("cannot ask for the password ({error}): set KVSTORE_USER=NAME:PASSWORD, and leave out --user"))
+        invalid(format!(
+            "cannot ask for the password ({error}): set KVSTORE_USER=NAME:PASSWORD, and leave out \
+             --user"
+        ))
     })?;
     let credential = arguments.read_credential().map_err(invalid)?;
     Ok((arguments.settings(credential, login), arguments.command))

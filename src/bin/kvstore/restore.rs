@@ -91,8 +91,8 @@ fn contents(source: &Source) -> String {
     let state = source.state();
     let notes = match &source.origin {
         Origin::File { is_etcd_format, warnings } => {
-            let lacking = "\nA backup has no lease limit, and no history limit if it is from before \
-                 cluster version 0.6. Set those again if you had changed them.";
+            let lacking = "\nA backup has no lease limit, and no history limit if it is from \
+                 before cluster version 0.6. Set those again if you had changed them.";
             format!("{}{}", if *is_etcd_format { lacking } else { "" }, warning_lines(warnings))
         }
         Origin::PartOfLog(loss) => format!("\nWARNING: {}.", describe_loss(loss)),

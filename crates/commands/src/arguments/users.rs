@@ -10,7 +10,7 @@ pub(crate) enum UserCommand {
     /// Add a user, who may read and write a prefix
     ///
     /// Asks for the new password. With --prefix, also adds a role of the same name. A repeat then
-    /// completes an interrupted run or adds another prefix, and never changes a grant or a password.
+    /// completes an interrupted run or adds another prefix, and never changes a grant or password.
     Add(NewUser),
     /// List the users
     List,
