@@ -185,7 +185,7 @@ impl Watches {
         }
         check_not_empty(&keys).map_err(RequestError::Store)?;
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
-        let first_recent = history.first_recent_change(previous);
+        let first_recent = history.first_recent();
         if from < first_recent && state.require_root(&author).is_err() {
             let oldest = first_recent.max(history.watchable());
             return Err(RequestError::Store(StoreError::Compacted { oldest }));

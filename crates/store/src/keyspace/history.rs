@@ -151,10 +151,10 @@ impl History {
         self.start.watchable
     }
 
-    /// Returns the first revision whose changes reveal nothing of the older part, or 0 if there is
-    /// no such part. The values that the oldest recent revision has replaced belong to that part.
-    pub fn first_recent_change(&self, with_previous: bool) -> Revision {
-        Revision(self.recent.0 + u64::from(with_previous && self.recent != Revision(0)))
+    /// Returns the oldest revision that is not in the older part, or 0 if there is no such part. As
+    /// after a compaction, its changes include the values that it has replaced.
+    pub fn first_recent(&self) -> Revision {
+        self.recent
     }
 
     /// Returns the store's revision.

@@ -234,28 +234,32 @@ fn older_part_is_compacted_for_every_user_but_root() {
     let replacing = world.next_write("alice", Operation::Txn(replacing));
     assert_matches!(world.write("alice", replacing.clone()), Outcome::Txn(_));
     world.pass(11 * MINUTE_MS);
+    // The current revision keeps its previous values, as it does after a compaction.
+    assert_matches!(world.write("alice", replacing.clone()), Outcome::Txn(_));
+    world.run(ROOT, set("other", ""));
+    world.pass(11 * MINUTE_MS);
     // A longer age limit must not reveal what has been hidden.
     world.run(ROOT, Operation::SetHistoryAge { max_age_ms: DAY_MS });
     world.driver.restart();
 
     let past = Txn::default().then(Range { revision: Revision(4), ..get("k") });
-    for (name, error) in [("alice", Some(compacted(5))), (ROOT, None)] {
+    for (name, error) in [("alice", Some(compacted(6))), (ROOT, None)] {
         let (state, author) = (world.state(), user(name));
         assert_eq!(state.check_visible(&author, Revision(4)).err(), error);
-        assert_eq!(state.check_visible(&author, Revision(5)), Ok(()));
+        assert_eq!(state.check_visible(&author, Revision(6)), Ok(()));
         let read = state.read_counted(&author, &past, usize::MAX, &mut 0);
         assert_eq!(read.err(), error.map(RequestError::Store));
         let retried = state.recorded(&author, &replacing, &mut 0).unwrap().outcome;
         assert_eq!(matches!(retried, Outcome::Outline(_)), error.is_some());
         let usage = state.usage(&author, b"gone", &UsageCursor::default(), &mut 0);
         assert_eq!(usage.segments.is_empty(), error.is_some());
-        assert_eq!(state.history_for(&author).oldest == Revision(5), error.is_some());
+        assert_eq!(state.history_for(&author).oldest == Revision(6), error.is_some());
     }
-    assert_eq!(world.revisions("alice", 0), [5]);
-    assert_eq!(world.revisions(ROOT, 0), [2, 3, 4, 5]);
+    assert_eq!(world.revisions("alice", 0), [6]);
+    assert_eq!(world.revisions(ROOT, 0), [2, 3, 4, 5, 6]);
     assert_matches!(world.write("alice", replacing), Outcome::Outline(_));
     let writing = Operation::Txn(past.then(Put::new("copy", "")));
-    assert_eq!(world.run("alice", writing.clone()), Outcome::Failed(compacted(5)));
+    assert_eq!(world.run("alice", writing.clone()), Outcome::Failed(compacted(6)));
     assert_matches!(world.run(ROOT, writing), Outcome::Txn(_));
 }
 

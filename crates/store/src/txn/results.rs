@@ -146,8 +146,7 @@ impl<'a> Replay<'a> {
     /// Checks that the history still has the transaction's changes and all later ones.
     fn check_history(&self) -> StoreResult {
         self.keyspace.at(self.revision, self.budget.oldest)?;
-        // The changes of the user's oldest revision have values from before that revision.
-        let oldest = self.keyspace.history.watchable().max(self.budget.oldest.next());
+        let oldest = self.keyspace.history.watchable();
         if self.next < oldest { Err(StoreError::Compacted { oldest }) } else { Ok(()) }
     }
 

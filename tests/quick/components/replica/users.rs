@@ -9,7 +9,9 @@ use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::journal::{Fact, JournalRequest};
 use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
 use kvstore_protocol::client::users::*;
-use kvstore_protocol::client::{ExportStep, LeaseBatch, LeaseGroup, RenewalResult};
+use kvstore_protocol::client::{
+    Actor, ExportStep, LeaseBatch, LeaseGroup, Range, RenewalResult, StoreError,
+};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;
@@ -814,21 +816,39 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     assert_eq!((segments, page.lease_bytes), (vec![&b"lock"[..]], 0));
 }
 
-#[test]
-fn only_root_reads_and_watches_the_older_part_of_the_history() {
-    use kvstore_protocol::client::{Actor, Range, StoreError};
-
+/// Returns one node with authentication on, whose revisions 2 to 4 have written `app/k`.
+fn closed_with_history() -> World {
     let disks = vec![Free::default()];
     disks[0].users.replace(options(None));
     let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
     for value in ["first", "second", "third"] {
         commit(&mut world, Operation::Put { key: "app/k".into(), value: value.into() });
     }
+    world
+}
+
+/// Lets so much time pass that all revisions but the newest are in the older part of the history.
+/// Calls `meanwhile` every ten seconds.
+fn age_history(world: &mut World, mut meanwhile: impl FnMut(&mut World)) {
     for _ in 0..100 {
+        meanwhile(world);
         world.step(10_000);
-        world.settle();
     }
-    let as_app = |body| by(Requester::user(Proof::Certificate(APP.into())), body);
+}
+
+fn as_app(body: RequestBody) -> Call {
+    by(Requester::user(Proof::Certificate(APP.into())), body)
+}
+
+/// Returns the response to a read of the older part of [`closed_with_history`].
+fn hidden() -> ResponseBody {
+    ResponseBody::Error(RequestError::Store(StoreError::Compacted { oldest: Revision(4) }))
+}
+
+#[test]
+fn only_root_reads_and_watches_the_older_part_of_the_history() {
+    let mut world = closed_with_history();
+    age_history(&mut world, |_| {});
     let watch = |from, previous, resumed| RequestBody::Watch {
         keys: KeyRange::prefix("app/"),
         from: Revision(from),
@@ -838,21 +858,19 @@ fn only_root_reads_and_watches_the_older_part_of_the_history() {
         attributed: true,
     };
     let range = Range::new(KeyRange::key("app/k")).with_revision(Revision(3));
-    for (body, oldest) in [
-        (RequestBody::Range { range: range.clone(), stale: false }, 4),
-        (RequestBody::ResultPage { range: range.clone(), stale: true }, 4),
-        (watch(3, false, false), 4),
-        (watch(3, false, true), 4),
-        (watch(4, true, false), 5),
+    for body in [
+        RequestBody::Range { range: range.clone(), stale: false },
+        RequestBody::ResultPage { range: range.clone(), stale: true },
+        watch(3, false, false),
+        watch(3, false, true),
     ] {
-        let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(oldest) });
-        assert_eq!(call(&mut world, 0, as_app(body)), ResponseBody::Error(compacted));
+        assert_eq!(call(&mut world, 0, as_app(body)), hidden());
     }
     let read = call(&mut world, 0, as_root(RequestBody::Range { range, stale: false }));
     assert_matches!(read, ResponseBody::Range(page) if page.pairs[0].value == "second");
 
     let watches =
-        [(2, as_app(watch(4, false, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
+        [(2, as_app(watch(4, true, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
     for (id, request, oldest, count) in watches {
         world.ask(0, id, request);
         world.settle();
