@@ -158,7 +158,7 @@ impl Replica {
         let visible = self.state.check_visible(author, range.revision);
         let page = visible.and_then(|()| self.state.range_counted(range, max_bytes, work_bytes));
         self.observations.counters.operations.ranges += u64::from(page.is_ok());
-        self.page_response(now, range, page)
+        self.page_response(now, author, range, page)
     }
 
     /// Returns a further page of a large result, and keeps the history that the next page needs.
@@ -170,12 +170,16 @@ impl Replica {
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> ResponseBody {
-        let visible = self.state.check_visible(author, range.revision);
+        let visible = if self.retention.is_kept_visible(now, range.revision) {
+            Ok(())
+        } else {
+            self.state.check_visible(author, range.revision)
+        };
         let page = visible.and_then(|()| self.state.retained_range(range, max_bytes, work_bytes));
         if page.is_ok() {
             self.hold_revision_of(now, range);
         }
-        self.page_response(now, range, page)
+        self.page_response(now, author, range, page)
     }
 
     /// Runs a read-only transaction. If the client must read the results in pages, keeps the
@@ -210,15 +214,21 @@ impl Replica {
     }
 
     /// Returns the response for a page of `range`. If more pages may follow, keeps the range's
-    /// revision in the history.
+    /// revision in the history, and visible to `author`.
     fn page_response(
         &mut self,
         now: Instant,
+        author: &Author,
         range: &Range,
         page: StoreResult<RangeResult>,
     ) -> ResponseBody {
         if page.as_ref().is_ok_and(|page| page.more && page.pairs.len() as u64 != range.limit) {
             self.hold_revision_of(now, range);
+        }
+        // The current revision stays visible for much longer than a page takes.
+        if page.is_ok() && range.revision != Revision(0) && self.state.require_root(author).is_err()
+        {
+            self.retention.keep_visible(now, range.revision);
         }
         match page {
             Ok(page) => ResponseBody::Range(page),

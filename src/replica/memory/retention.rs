@@ -63,6 +63,9 @@ impl Holds {
 #[derive(Default)]
 pub(crate) struct Retention {
     pages: Holds,
+    /// The revisions that users without the role `root` are scanning. Their next pages may be in the
+    /// older part of the history, just as they may be compacted.
+    visible: Holds,
     /// The changes that watches have read since they were compacted. Such a watch may be reopened
     /// to read them again.
     reads: Holds,
@@ -76,6 +79,18 @@ impl Retention {
     /// Keeps `revision` readable for the next page.
     pub(crate) fn hold_for_page(&mut self, now: Instant, revision: Revision) {
         self.pages.add(revision.next(), now + PAGE_TIMEOUT);
+    }
+
+    /// Lets users without the role `root` read the next page at `revision`.
+    pub(crate) fn keep_visible(&mut self, now: Instant, revision: Revision) {
+        // This drops the expired holds, which may never be asked for.
+        self.visible.oldest(now);
+        self.visible.add(revision, now + PAGE_TIMEOUT);
+    }
+
+    /// Returns whether every user may read a further page at `revision`.
+    pub(crate) fn is_kept_visible(&mut self, now: Instant, revision: Revision) -> bool {
+        self.visible.oldest(now).is_some_and(|oldest| oldest <= revision)
     }
 
     /// Keeps the changes from `revision` onwards for a watch that is reading them.

@@ -884,3 +884,20 @@ fn only_root_reads_and_watches_the_older_part_of_the_history() {
         assert_eq!(actors, vec![Actor::User(ROOT.into()); count]);
     }
 }
+
+#[test]
+fn scan_without_root_continues_into_the_older_part_until_it_pauses() {
+    let range = |revision| Range::new(KeyRange::key("app/k")).with_revision(Revision(revision));
+    let page = |revision| RequestBody::ResultPage { range: range(revision), stale: true };
+    let mut world = closed_with_history();
+    age_history(&mut world, |world| {
+        assert_matches!(call(world, 0, as_app(page(3))), ResponseBody::Range(_));
+        assert_matches!(call(world, 0, as_root(page(2))), ResponseBody::Range(_));
+    });
+    // Neither a new scan nor the revision that only root is scanning has become readable.
+    for body in [RequestBody::Range { range: range(3), stale: false }, page(2)] {
+        assert_eq!(call(&mut world, 0, as_app(body)), hidden());
+    }
+    age_history(&mut world, |_| {});
+    assert_eq!(call(&mut world, 0, as_app(page(3))), hidden());
+}
