@@ -6,11 +6,8 @@ use kvstore_cli::write_table;
 use kvstore_client::{Actor, ChangeLog, LogEntry, Reply};
 use serde_json::{Value, json};
 
-use super::{Output, put_bytes, row_name, scan_field};
+use super::{Output, excerpt, put_bytes, row_name, scan_field};
 use crate::events::format_time;
-
-/// The most bytes of a value that a row of the table shows.
-const MAX_SHOWN_BYTES: usize = 60;
 
 impl Output {
     /// Prints one line for each revision, and then how far back the history reaches.
@@ -65,7 +62,7 @@ fn entry_row(entry: &LogEntry) -> Vec<String> {
     };
     let key = scan_field(&entry.key);
     let change = match (entry.puts, entry.deletes, &entry.value) {
-        (1, 0, Some(value)) => format!("put {key} = {}", start_of(value)),
+        (1, 0, Some(value)) => format!("put {key} = {}", excerpt(value, 0)),
         (0, 1, _) => format!("delete {key}"),
         (puts, 0, _) => format!("put {puts} keys, first {key}"),
         (0, deletes, _) => format!("delete {deletes} keys, first {key}"),
@@ -73,15 +70,4 @@ fn entry_row(entry: &LogEntry) -> Vec<String> {
     };
     let time = time_of(entry.attribution.unix_ms).unwrap_or_default();
     vec![entry.revision.to_string(), time, user, change]
-}
-
-/// Formats the start of `value`, without cutting a character in two.
-fn start_of(value: &[u8]) -> String {
-    if value.len() <= MAX_SHOWN_BYTES {
-        return scan_field(value).into_owned();
-    }
-    let text = value.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    let is_text = text.len() > MAX_SHOWN_BYTES;
-    let length = if is_text { text.floor_char_boundary(MAX_SHOWN_BYTES) } else { MAX_SHOWN_BYTES };
-    format!("{}...", scan_field(&value[..length]))
 }

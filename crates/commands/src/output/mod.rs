@@ -29,6 +29,9 @@ use crate::listing::Entry;
 use crate::status::ClusterStatus;
 use crate::{Failure, events, members};
 
+/// The most bytes of a value that a log or a preview shows.
+const MAX_EXCERPT_BYTES: usize = 60;
+
 /// Prints results in the requested format.
 pub(crate) struct Output {
     out: BufWriter<Box<dyn Write>>,
@@ -455,6 +458,19 @@ fn size(bytes: u64) -> String {
         Some((unit, unit_bytes)) => format!("{:.1} {unit}", bytes as f64 / unit_bytes as f64),
         None => format!("{bytes} B"),
     }
+}
+
+/// Formats a short value whole, and of a long one the part that starts at `from`.
+fn excerpt(value: &[u8], from: usize) -> String {
+    if value.len() <= MAX_EXCERPT_BYTES {
+        return scan_field(value).into_owned();
+    }
+    // A cut inside a character would make text look like binary data.
+    let text = value.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let [start, end] = [from, value.len().min(from + MAX_EXCERPT_BYTES)]
+        .map(|at| if at < text.len() { text.floor_char_boundary(at) } else { at });
+    let [before, after] = [start > 0, end < value.len()].map(|cut| if cut { "..." } else { "" });
+    format!("{before}{}{after}", scan_field(&value[start..end]))
 }
 
 #[cfg(test)]

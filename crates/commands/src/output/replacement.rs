@@ -5,10 +5,8 @@ use std::io::{self, Write};
 use kvstore_client::{KeyChange, Replacement, Reply};
 use serde_json::json;
 
-use super::{Output, put_bytes, scan_field, size};
+use super::{MAX_EXCERPT_BYTES, Output, excerpt, put_bytes, scan_field, size};
 
-/// The most bytes of a value that a preview shows as text.
-const MAX_SHOWN_BYTES: usize = 60;
 /// How many bytes before their first difference the excerpts of two long values start.
 const CONTEXT_BYTES: usize = 20;
 
@@ -85,26 +83,23 @@ fn change_line(key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         (Some(old), Some(new)) => {
             let shared = old.iter().zip(new).take_while(|(old, new)| old == new).count();
             let from = shared.saturating_sub(CONTEXT_BYTES);
-            ('~', format!("{} -> {}", excerpt(old, from), excerpt(new, from)))
+            ('~', format!("{} -> {}", sized_excerpt(old, from), sized_excerpt(new, from)))
         }
-        (Some(old), None) => ('-', excerpt(old, 0)),
-        (None, new) => ('+', excerpt(new.unwrap_or_default(), 0)),
+        (Some(old), None) => ('-', sized_excerpt(old, 0)),
+        (None, new) => ('+', sized_excerpt(new.unwrap_or_default(), 0)),
     };
     let mark = if falls(old, new) { "\t(the number falls)" } else { "" };
     format!("{sign} {}\t{values}{mark}", scan_field(key))
 }
 
-/// Formats a short value whole, and of a long one its size and the part that starts at `from`.
-fn excerpt(value: &[u8], from: usize) -> String {
-    if value.len() <= MAX_SHOWN_BYTES {
-        return scan_field(value).into_owned();
+/// Formats the [`excerpt`] of `value`, with the value's size if that is only a part of it.
+fn sized_excerpt(value: &[u8], from: usize) -> String {
+    let shown = excerpt(value, from);
+    if value.len() <= MAX_EXCERPT_BYTES {
+        shown
+    } else {
+        format!("{shown} ({})", size(value.len() as u64))
     }
-    // A cut inside a character would make text look like binary data.
-    let text = str::from_utf8(value).ok();
-    let [start, end] = [from, value.len().min(from + MAX_SHOWN_BYTES)]
-        .map(|at| text.map_or(at, |text| text.floor_char_boundary(at)));
-    let [before, after] = [start > 0, end < value.len()].map(|cut| if cut { "..." } else { "" });
-    format!("{before}{}{after} ({})", scan_field(&value[start..end]), size(value.len() as u64))
 }
 
 /// Returns whether a number gets lower, so that a counter would repeat its values. A deleted key
