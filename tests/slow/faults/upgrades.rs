@@ -21,8 +21,8 @@ use kvstore_core::types::{ClientId, ClientName, LogIndex, NodeId, Sequence, Term
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::users::{ROOT, Requester, UserChange};
 use kvstore_protocol::client::{
-    Operation, Put, RequestBody, RequestError, Response, ResponseBody, Txn, UnresponsiveLeader,
-    Write,
+    KeyRange, Operation, Put, RequestBody, RequestError, Response, ResponseBody, Txn,
+    UnresponsiveLeader, Write,
 };
 use kvstore_protocol::hello::ClientHello;
 use kvstore_testkit::setup::{
@@ -213,6 +213,14 @@ fn new_rules_wait_until_an_upgrade_from_the_previous_release_raises_the_version(
         // A node that starts from a snapshot must know the rules too.
         switch_and_lead(scenario, 0, &program())?;
         check(&scenario.cluster, true)?;
+        // Each check has written twice. Node 1 has led with this build at the earlier version too.
+        for node in 0..3 {
+            let client = client_of(&scenario.cluster, &[node], TIMEOUT)?;
+            let entries = client.log(KeyRange::key("leased"), None)?.value.entries;
+            let has_time = Vec::from_iter(entries.iter().map(|it| it.attribution.time().is_some()));
+            ensure!(has_time == [&[false; 6][..], &[true; 4]].concat(), "{entries:?}");
+            ensure!(!client.history()?.value.is_automatic);
+        }
         check_previous_client(&scenario.cluster)?;
         check_no_quarantine(&mut scenario.cluster, since)
     })

@@ -901,3 +901,25 @@ fn scan_without_root_continues_into_the_older_part_until_it_pauses() {
     age_history(&mut world, |_| {});
     assert_eq!(call(&mut world, 0, as_app(page(3))), hidden());
 }
+
+#[test]
+fn watcher_that_loses_root_keeps_only_the_watch_that_has_left_the_older_part() {
+    let mut world = closed_with_history();
+    commit(&mut world, grant_role(ROOT));
+    age_history(&mut world, |_| {});
+    // The first watch runs out of credit after revision 2.
+    for (id, credit) in [(1, 1), (2, u32::MAX)] {
+        let (keys, from) = (KeyRange::prefix("app/"), Revision(2));
+        let (previous, resumed, attributed) = (false, false, false);
+        let watch = RequestBody::Watch { keys, from, previous, credit, resumed, attributed };
+        world.ask(0, id, as_app(watch));
+        world.settle();
+        assert_matches!(body_of(&mut world, id), Some(ResponseBody::WatchCreated { .. }));
+    }
+    world.network.responses.clear();
+    for write in [super::ranges::write(1, revoke_role(ROOT)), put(2, "app/k", "fourth")] {
+        assert_eq!(call(&mut world, 0, as_root(write)), written(false));
+    }
+    assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(failed(Denied)), None]);
+    assert_matches!(body_of(&mut world, 2), Some(ResponseBody::Events { .. }));
+}

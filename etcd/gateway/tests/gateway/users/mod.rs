@@ -2,6 +2,7 @@
 //! with etcd's.
 
 mod calls;
+mod history;
 mod limits;
 mod published_faults;
 mod tokens;
