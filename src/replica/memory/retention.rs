@@ -63,8 +63,8 @@ impl Holds {
 #[derive(Default)]
 pub(crate) struct Retention {
     pages: Holds,
-    /// The revisions that users without the role `root` are scanning. Their next pages may be in the
-    /// older part of the history, just as they may be compacted.
+    /// The revisions that users without the role `root` are scanning. Their next pages may be in
+    /// the older part of the history, just as they may be compacted.
     visible: Holds,
     /// The changes that watches have read since they were compacted. Such a watch may be reopened
     /// to read them again.
