@@ -2,17 +2,14 @@
 //! measurements of its memory.
 
 use std::path::Path;
-use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::task::{self, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, anyhow};
 use kvstore::unstable::server::config::ServerConfig;
 use kvstore::unstable::server::{StartError, prepare_process};
-use kvstore::{EmbeddedNode, Ending, NodeError, NodeErrorKind};
+use kvstore::{EmbeddedNode, NodeError, NodeErrorKind};
 use kvstore_cli::{Invocation, hide_passwords};
 use kvstore_local_cluster::cleanup::end_with;
 use kvstore_process::log_writer::{self, Format, write_with_timeout};
@@ -21,7 +18,7 @@ use kvstore_protocol::address;
 use kvstore_storage::{FileDisk, has_joined};
 use log::LevelFilter;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::iterator::{Handle, Signals};
+use signal_hook::iterator::Signals;
 
 use crate::advice::with_advice;
 use crate::flags::{Flags, describe};
@@ -148,7 +145,7 @@ fn serve(
     allocator::start_purging(Some(config.memory.clone())).context("cannot start a thread")?;
     log_warnings(config);
     let node = start(config)?;
-    let signals = shutdown_signals().context("cannot handle signals")?;
+    let mut signals = shutdown_signals().context("cannot handle signals")?;
     // From here on, a signal makes the node transfer its leadership before it exits.
     pid_one::stop_exiting_on_signal();
     let (id, bound, data) = (config.node, node.bound_address(), config.data_dir.display());
@@ -162,17 +159,27 @@ fn serve(
         // Collectors merge stdout with the log, so it must have no plain line.
         Format::Json => log::info!("{line}"),
     }
-    thread::scope(|scope| {
-        if is_ready_when_serving {
-            // This wait also ends with the node.
-            let notify = || node.wait_until_serving(Duration::MAX).map(|()| notify_systemd());
-            thread::Builder::new().spawn_scoped(scope, notify).context("cannot start a thread")?;
-        } else {
-            // Do not wait for a leader: on a first start, the operator may start the next node only
-            // after this one.
+    // Do not wait for a leader: on a first start, the operator may start the next node only after
+    // this one.
+    if !is_ready_when_serving {
+        notify_systemd();
+    }
+    let handle = signals.handle();
+    let follow_node = || {
+        if is_ready_when_serving && node.wait_until_serving(Duration::MAX).is_ok() {
             notify_systemd();
         }
-        wait_until_ended(&node, signals)?;
+        _ = node.wait_until_ended();
+        handle.close();
+    };
+    thread::scope(|scope| {
+        thread::Builder::new().spawn_scoped(scope, follow_node).context("cannot start a thread")?;
+        // The signals end when the node has ended.
+        if signals.forever().next().is_some() {
+            log::info!("received a signal, shutting down (send it again to exit immediately)");
+            node.begin_shutdown();
+        }
+        node.wait_until_ended()?;
         Ok(())
     })
 }
@@ -182,25 +189,4 @@ fn shutdown_signals() -> io::Result<Signals> {
     kvstore_process::exit_on_second_signal()?;
     let hangup = kvstore_process::exits_on_hangup().then_some(SIGHUP);
     Signals::new([SIGTERM, SIGINT].into_iter().chain(hangup))
-}
-
-/// Waits for the end of `node`, and begins its shutdown at the first of `signals`.
-fn wait_until_ended(node: &EmbeddedNode, mut signals: Signals) -> Result<Ending, NodeError> {
-    /// Ends the wait for a signal when the node has ended.
-    struct CloseSignals(Handle);
-    impl Wake for CloseSignals {
-        fn wake(self: Arc<Self>) {
-            self.0.close();
-        }
-    }
-    let waker = Waker::from(Arc::new(CloseSignals(signals.handle())));
-    let mut ended = pin!(node.ended());
-    if let Poll::Ready(result) = ended.as_mut().poll(&mut task::Context::from_waker(&waker)) {
-        return result;
-    }
-    if signals.forever().next().is_some() {
-        log::info!("received a signal, shutting down (send it again to exit immediately)");
-        node.begin_shutdown();
-    }
-    node.wait_until_ended()
 }
