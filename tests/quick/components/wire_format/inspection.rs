@@ -26,6 +26,12 @@ pub(super) fn response() -> impl Strategy<Value = ResponseBody> {
         }),
         (vec(leased_key(), 0..2), option::of(key()))
             .prop_map(|(keys, next)| ResponseBody::LeasedKeys(LeasedKeysPage { keys, next })),
+    ]
+}
+
+/// Returns the responses that say who has changed keys.
+pub(super) fn attributed_response() -> impl Strategy<Value = ResponseBody> {
+    prop_oneof![
         (any::<[u64; 2]>(), vec(log_entry(), 0..2), option::of(log_cursor())).prop_map(
             |([oldest, oldest_unix_ms], entries, next)| {
                 let oldest = Revision(oldest);

@@ -748,7 +748,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::ExportEnded),
         one_of(users::reports()).prop_map(ResponseBody::Users),
     ];
-    let body = prop_oneof![2 => body, 1 => displayed_response(), 2 => store_response()];
+    let body = prop_oneof![2 => body, 1 => displayed_response(), 2 => store_response(), 1 => inspection::attributed_response()];
     (any::<[u64; 4]>(), body).prop_map(|([id, revision, index, term], body)| Response {
         id,
         revision: Revision(revision),
