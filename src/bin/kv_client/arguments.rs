@@ -146,7 +146,7 @@ pub(crate) struct Arguments {
 /// Parses the command line and the environment, asks for a missing password, and reads the files
 /// for TLS. Returns an error for invalid usage, and also for `--help` and `--version`.
 pub(crate) fn from_command_line() -> Result<(ClientSettings, CommandArguments), clap::Error> {
-    let mut arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
+    let arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
     let login = user::read(arguments.user.clone()).map_err(|error| {
         invalid(format!(
             "cannot ask for the password ({error}): set KVSTORE_USER=NAME:PASSWORD, and leave out \
