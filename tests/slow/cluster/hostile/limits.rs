@@ -103,9 +103,9 @@ fn node_leaves_no_process_and_no_lock_behind() -> Result<()> {
     let pid = cluster.pid(0)?.as_raw_nonzero();
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.count();
     ensure!(
-        threads <= 13,
-        "a node has {threads} threads: one for signals, the loop, the log's writer, the purger, the \
-         reader of the memory limit, and eight for jobs"
+        threads <= 14,
+        "a node has {threads} threads: one for signals, one that waits for its end, the loop, the \
+         log's writer, the purger, the reader of the memory limit, and eight for jobs"
     );
     cluster.signal(0, rustix::process::Signal::TERM)?;
     ensure!(cluster.wait_for_exit(0)?.success());
