@@ -340,8 +340,8 @@ impl World {
     }
 
     /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot
-    /// numbers, and `docs/operating/operations.md` advises restarting the current directory until
-    /// its number is higher.
+    /// numbers, so an operator would have to replace the member. Raising its number instead keeps the
+    /// plan's members, and the directory with their acknowledged writes.
     pub(super) fn overtake_rolled_back_boot(&mut self, node: usize) {
         if let Some(boot) = self.impostors.boots.remove(&self.nodes[node].member()) {
             self.nodes[node].raise_boot(boot, self.plan.disk.segment_bytes);
