@@ -19,6 +19,15 @@ fn piped(cluster: &Cluster, words: &str, input: impl AsRef<[u8]>) -> Result<Proc
     run(kv_command(cluster, 0, &Vec::from_iter(words.split(' '))), input.as_ref())
 }
 
+/// Starts `kv_client` with `words` on a terminal, whose lines include those of stderr.
+fn on_terminal(cluster: &Cluster, words: &str) -> Result<Background> {
+    require_program("script");
+    let line = format!("{} --port {} {words}", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--return", "--command", &line, "/dev/null"]).env("SHELL", "/bin/sh");
+    Background::start(script)
+}
+
 #[test]
 fn revert_previews_needs_consent_and_refuses_after_a_later_change() -> Result<()> {
     check(
@@ -111,19 +120,10 @@ fn change_beyond_one_transaction_is_refused_unless_it_may_be_split() -> Result<(
 
 #[test]
 fn terminal_is_told_how_to_undo_a_delete_and_is_asked_before_the_revert() -> Result<()> {
-    require_program("script");
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     client.put("app/a", "one")?;
-    let start = |words: &str| {
-        let line =
-            format!("{} --port {} {words}", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
-        let mut script = Command::new("script");
-        script
-            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
-            .env("SHELL", "/bin/sh");
-        Background::start(script)
-    };
+    let start = |words: &str| on_terminal(&cluster, words);
     let delete = start("delete --prefix app/")?;
     while !delete.line()?.trim_end().ends_with("kv_client revert 3") {}
 
