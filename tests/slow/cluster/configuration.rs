@@ -1,7 +1,7 @@
 //! Runs `export`, `import`, `revert`, `follow` and `scan --shallow` against a real cluster.
 
-use std::fs;
 use std::process::Command;
+use std::{fs, iter};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Put, Txn};
@@ -141,6 +141,31 @@ fn terminal_is_told_how_to_undo_a_delete_and_is_asked_before_the_revert() -> Res
     overtaken.write("y\n")?;
     overtaken.expect_exit(1)?;
     ensure!(client.get_text("app/a")?.value.as_deref() == Some("newer"));
+    Ok(())
+}
+
+#[test]
+fn delete_promises_no_undo_for_leased_keys_or_beyond_the_limit_of_the_history() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let printed = |words: &str| -> Result<String> {
+        let mut command = on_terminal(&cluster, words)?;
+        command.expect_exit(0)?;
+        Ok(iter::from_fn(|| command.line().ok()).collect())
+    };
+    let lease = client.grant_lease(100 * TIMEOUT)?.value;
+    client.put_with_lease("app/lock", "holder", lease)?;
+    let text = printed("delete --prefix app/")?;
+    ensure!(text.contains("deleted=1") && !text.contains("revert"), "{text}");
+
+    client.put("app/large", vec![b'x'; 200_000])?;
+    for (limit, warns) in [(1_000_000, false), (100_000, true)] {
+        client.set_history_limit(limit)?;
+        let ended = kv(&cluster, 0, "delete --prefix app/ --dry-run")?;
+        ensure!(ended.status == 0 && ended.stderr.contains("no space") == warns, "{ended:?}");
+    }
+    let text = printed("delete --prefix app/")?;
+    ensure!(text.contains("limited to 97.7 KiB") && !text.contains("to undo"), "{text}");
     Ok(())
 }
 

@@ -65,7 +65,7 @@ impl Runner<'_> {
     ///
     /// If `may_skip` is set, stops after the first page once it is certain that the next level will
     /// have all the keys. The level's sums are then incomplete.
-    fn break_down(
+    pub(super) fn break_down(
         &self,
         mut level: Level,
         limit: usize,

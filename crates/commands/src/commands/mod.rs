@@ -8,6 +8,7 @@ mod history;
 mod inspection;
 mod replacement;
 mod top;
+mod undo;
 mod users;
 
 use std::ffi::OsString;
@@ -354,7 +355,10 @@ impl Runner<'_> {
         let prefix = self.settings.name(prefix)?;
         let keys = KeyRange::prefix(prefix.clone());
         if is_dry_run {
-            return self.preview_delete(keys);
+            let status = self.preview_delete(keys)?;
+            ignore_broken_pipe(self.output.flush())?;
+            self.warn_of_final_delete(prefix)?;
+            return Ok(status);
         }
         let reply = self.writer()?.txn(Txn::default().then(DeleteRange::new(keys)))?;
         let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
@@ -364,7 +368,8 @@ impl Runner<'_> {
         let printed = self.output.print_result(&reply, json!({ "deleted": deleted }), words);
         let printed = printed.and_then(|()| self.output.flush());
         if deleted > 0 {
-            self.suggest_revert(reply.revision, &prefix);
+            // The delete has succeeded, so a failure here costs only the advice.
+            _ = self.suggest_revert(reply.revision, &prefix);
         }
         done(printed)
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::Path;
 
-use kvstore_cli::{decode_text, ignore_broken_pipe, print_error, read_text, shell_word};
+use kvstore_cli::{decode_text, ignore_broken_pipe, print_error, read_text};
 use kvstore_client::{
     Error, KeyRange, LeaseId, MAX_REQUEST_BYTES, Range, Rejection, Replacement, Reply, Revision,
 };
@@ -58,22 +58,6 @@ impl Runner<'_> {
             (None, to) => self.client.plan_revert_to(prefix, Revision(to.unwrap_or_default())),
         };
         self.replace(&plan?, apply, false)
-    }
-
-    /// Tells the user of a terminal how to undo `revision`, which has deleted the keys with
-    /// `prefix`.
-    pub(super) fn suggest_revert(&self, revision: Revision, prefix: &[u8]) {
-        if !io::stderr().is_terminal() {
-            return;
-        }
-        // A revert without a prefix reads all keys, which a user may not be allowed to do.
-        let has_user = self.settings.login.is_some() || self.settings.certified_name().is_some();
-        let scope = if has_user && !prefix.is_empty() {
-            format!(" --prefix={}", shell_word(prefix))
-        } else {
-            String::new()
-        };
-        print_error(format_args!("kv_client: to undo this: kv_client revert {revision}{scope}"));
     }
 
     /// Prints `plan`, gets the user's consent, and applies it. `has_read_stdin` says whether

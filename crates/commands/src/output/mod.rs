@@ -452,7 +452,7 @@ fn with_fields(mut object: Value, more: Value) -> Value {
 }
 
 /// Formats `bytes` in the largest binary unit that fits, up to GiB.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match units.into_iter().find(|(_, unit_bytes)| bytes >= *unit_bytes) {
         Some((unit, unit_bytes)) => format!("{:.1} {unit}", bytes as f64 / unit_bytes as f64),
