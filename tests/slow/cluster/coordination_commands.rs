@@ -469,7 +469,14 @@ fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotte
         ensure!(kv(&cluster, 0, command)?.status == 0);
     }
     let text = kv(&cluster, 0, "log app/ --prefix --since 1h")?.text().to_string();
-    let ends = ["CHANGE", "put app/a = 1", "put app/b = 2", "delete 2 keys, first app/a", "Z)."];
+    let ends = [
+        "CHANGE",
+        "put app/a = 1",
+        "put app/b = 2",
+        "delete 2 keys, first app/a",
+        "for revert --to, is 1.",
+        "Z).",
+    ];
     ensure!(text.lines().count() == ends.len(), "{text}");
     ensure!(text.lines().zip(ends).all(|(line, end)| line.ends_with(end)), "{text}");
 
@@ -486,7 +493,9 @@ fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotte
     }
 
     expect(&cluster, "history|--forget", 0, &json!({ "oldest_revision": 5, "bytes": 0 }))?;
-    expect(&cluster, "log|app/a", 0, &json!({ "type": "summary", "oldest_revision": 6 }))?;
+    expect(&cluster, "log|app/a", 0, &json!({ "type": "summary", "oldest_revision": null }))?;
+    let text = kv(&cluster, 0, "log app/")?.text().to_string();
+    ensure!(text.contains("Add --prefix") && text.ends_with("current revision is 5.\n"), "{text}");
     expect(&cluster, "watch|app/a|--from|5", 4, &json!({ "error": "compacted" }))?;
     Ok(())
 }

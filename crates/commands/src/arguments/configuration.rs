@@ -28,7 +28,10 @@ pub(crate) struct RevertArguments {
     /// Change only the keys that start with PREFIX
     #[arg(long)]
     pub(crate) prefix: Option<OsString>,
-    /// Make the keys of --prefix what they were after this revision, which `log --since` finds
+    /// Make the keys of --prefix what they were after this revision
+    ///
+    /// To undo a change and all later ones, give the revision before it. `log --since` prints that
+    /// number.
     #[arg(long, value_name = "REVISION", requires = "prefix")]
     pub(crate) to: Option<u64>,
     #[command(flatten)]

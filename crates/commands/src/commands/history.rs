@@ -14,7 +14,7 @@ impl Runner<'_> {
         let key = self.settings.name(&arguments.key)?;
         let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
         let since = arguments.since.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
-        done(self.output.log(&self.client.log(keys, since)?))
+        done(self.output.log(&self.client.log(keys, since)?, arguments))
     }
 
     /// Prints the state of the history, after making the change that is given, if any.

@@ -7,24 +7,41 @@ use kvstore_client::{Actor, ChangeLog, LogEntry, Reply};
 use serde_json::{Value, json};
 
 use super::{Output, excerpt, put_bytes, row_name, scan_field};
+use crate::arguments::history::LogArguments;
 use crate::events::format_time;
 
 impl Output {
     /// Prints one line for each revision, and then how far back the history reaches.
-    pub(crate) fn log(&mut self, reply: &Reply<ChangeLog>) -> io::Result<()> {
+    pub(crate) fn log(
+        &mut self,
+        reply: &Reply<ChangeLog>,
+        arguments: &LogArguments,
+    ) -> io::Result<()> {
         let ChangeLog { oldest, oldest_unix_ms, entries, .. } = &reply.value;
         if self.json {
             entries.iter().try_for_each(|entry| self.object(entry_object(entry)))?;
         } else if entries.is_empty() {
-            writeln!(self.out, "No changes.")?;
+            let hint =
+                if arguments.prefix { "" } else { " Add --prefix for all keys with this prefix." };
+            writeln!(self.out, "No changes.{hint}")?;
         } else {
             let heads = ["REVISION", "TIME", "USER", "CHANGE"];
             write_table(&mut self.out, &heads, entries.iter().map(entry_row))?;
+            let first = entries[0].revision;
+            if arguments.since.is_some() && first > *oldest {
+                let before = first.0 - 1;
+                writeln!(self.out, "The revision before these, for revert --to, is {before}.")?;
+            }
         }
         let time = time_of(*oldest_unix_ms);
         let at = time.as_ref().map_or_default(|time| format!(" ({time})"));
-        let words = format!("The history reaches back to revision {oldest}{at}.");
-        let more = json!({ "type": "summary", "oldest_revision": oldest.0, "oldest_time": time });
+        // A history without changes begins at a revision that does not exist yet.
+        let oldest = (*oldest <= reply.revision).then_some(oldest.0);
+        let words = match oldest {
+            Some(oldest) => format!("The history reaches back to revision {oldest}{at}."),
+            None => format!("The history is empty. The current revision is {}.", reply.revision),
+        };
+        let more = json!({ "type": "summary", "oldest_revision": oldest, "oldest_time": time });
         self.print_result(reply, more, words)
     }
 }
