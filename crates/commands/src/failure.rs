@@ -4,7 +4,7 @@ use std::io;
 
 use kvstore_cli::with_hint;
 use kvstore_client::{BackupError, Error, Rejection};
-use kvstore_core::types::LeaseId;
+use kvstore_core::types::{LeaseId, Revision};
 
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,12 @@ pub(crate) enum Failure {
     /// The user has not agreed to the preview of `import` or `revert`.
     #[error("nothing was changed, because the answer was not yes")]
     Declined,
+    /// The history no longer has the changes of the revision to revert.
+    #[error(
+        "revision {revision} cannot be reverted, because its changes have been compacted. The \
+         oldest revision for --to is {oldest}"
+    )]
+    BeyondHistory { revision: Revision, oldest: Revision },
     /// `import` or `revert` failed after some of its transactions, or with an unknown outcome.
     #[error(
         "{}. At least {applied} of the {total} changes were applied, and it is safe to repeat the \

@@ -54,6 +54,21 @@ fn revert_previews_needs_consent_and_refuses_after_a_later_change() -> Result<()
 }
 
 #[test]
+fn refused_revert_names_a_command_that_works() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    for value in ["good", "bad", "worse"] {
+        client.put("app/a", value)?;
+    }
+    let refused = kv(&cluster, 0, "revert 3 --prefix app/ --yes")?;
+    let (_, advice) = refused.stderr.trim_end().rsplit_once("kv_client ").unwrap_or_default();
+    ensure!(refused.status == 1 && advice == "revert --prefix=app/ --to 2", "{refused:?}");
+    ensure!(kv(&cluster, 0, &format!("{advice} --yes"))?.status == 0);
+    ensure!(client.get_text("app/a")?.value.as_deref() == Some("good"));
+    Ok(())
+}
+
+#[test]
 fn import_of_an_export_changes_nothing_in_any_encoding() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;

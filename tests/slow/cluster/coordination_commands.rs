@@ -496,6 +496,7 @@ fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotte
     expect(&cluster, "log|app/a", 0, &json!({ "type": "summary", "oldest_revision": null }))?;
     let text = kv(&cluster, 0, "log app/")?.text().to_string();
     ensure!(text.contains("Add --prefix") && text.ends_with("current revision is 5.\n"), "{text}");
+    expect(&cluster, "revert|5", 4, &json!({ "error": "compacted", "oldest_revision": 5 }))?;
     expect(&cluster, "watch|app/a|--from|5", 4, &json!({ "error": "compacted" }))?;
     Ok(())
 }

@@ -151,10 +151,11 @@ impl AsyncClient {
                     if !resume || value_of(pair_after(last)) != value_of(earlier) {
                         return Err(Rejection::Mismatch.error(format!(
                             "revision {revision} cannot be reverted, because revision {} has \
-                             changed the key \"{}\" again. Revert its prefix to an earlier revision \
-                             instead",
+                             changed the key \"{}\" again. To undo the later changes too, revert \
+                             its prefix to revision {}",
                             last.pair.mod_revision,
-                            last.pair.key.escape_ascii()
+                            last.pair.key.escape_ascii(),
+                            revision.0 - 1
                         )));
                     }
                 }

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::Path;
 
-use kvstore_cli::{decode_text, ignore_broken_pipe, print_error, read_text};
+use kvstore_cli::{decode_text, ignore_broken_pipe, print_error, read_text, shell_word};
 use kvstore_client::{
     Error, KeyRange, LeaseId, MAX_REQUEST_BYTES, Range, Rejection, Replacement, Reply, Revision,
 };
 use kvstore_process::{stderr, stdin};
+use kvstore_protocol::client::StoreError;
 
 use super::coordination::is_closed;
 use super::{DONE, Runner, done};
@@ -54,10 +55,34 @@ impl Runner<'_> {
         let RevertArguments { revision, prefix, to, apply } = arguments;
         let prefix = self.settings.name(&prefix.clone().unwrap_or_default())?;
         let plan = match (*revision, *to) {
-            (Some(revision), _) => self.client.plan_revert(prefix, Revision(revision), apply.split),
-            (None, to) => self.client.plan_revert_to(prefix, Revision(to.unwrap_or_default())),
+            (Some(revision), _) => self.plan_revert(&prefix, Revision(revision), apply.split)?,
+            (None, to) => self.client.plan_revert_to(prefix, Revision(to.unwrap_or_default()))?,
         };
-        self.replace(&plan?, apply, false)
+        self.replace(&plan, apply, false)
+    }
+
+    /// Plans the revert of one revision. If that is refused, the error says what `--to` can do.
+    fn plan_revert(
+        &self,
+        prefix: &[u8],
+        revision: Revision,
+        resume: bool,
+    ) -> Result<Reply<Replacement>, Failure> {
+        let mut plan = self.client.plan_revert(prefix, revision, resume);
+        match &mut plan {
+            // This error names the first revision for a watch, which may not exist yet.
+            Err(Error::Store(StoreError::Compacted { .. })) => {
+                let oldest = self.client.history()?.value.oldest;
+                return Err(Failure::BeyondHistory { revision, oldest });
+            }
+            Err(Error::Rejected { reason: Rejection::Mismatch, message, .. }) => {
+                let prefix = if prefix.is_empty() { "PREFIX".into() } else { shell_word(prefix) };
+                *message +=
+                    &format!(": kv_client revert --prefix={prefix} --to {}", revision.0 - 1);
+            }
+            _ => {}
+        }
+        Ok(plan?)
     }
 
     /// Prints `plan`, gets the user's consent, and applies it. `has_read_stdin` says whether

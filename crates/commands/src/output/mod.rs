@@ -352,6 +352,7 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
         Failure::Preparation { error, .. } => {
             (4, if error.is_definite() { error.code() } else { "timed_out" })
         }
+        Failure::BeyondHistory { .. } => (4, "compacted"),
         Failure::Declined => (1, "cancelled"),
         Failure::Unfinished { error, .. } => (3, error.code()),
         Failure::LockHeld(_) => (1, "lock_held"),
@@ -388,7 +389,8 @@ fn exit_status(error: &Error) -> u8 {
 /// Returns the JSON fields that a script needs to recover from this failure.
 fn details(failure: &Failure) -> Value {
     match failure {
-        Failure::Client(Error::Store(StoreError::Compacted { oldest })) => {
+        Failure::Client(Error::Store(StoreError::Compacted { oldest }))
+        | Failure::BeyondHistory { oldest, .. } => {
             json!({ "oldest_revision": oldest.0 })
         }
         Failure::Client(Error::Store(StoreError::FutureRevision { current })) => {
