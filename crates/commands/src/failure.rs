@@ -43,7 +43,7 @@ pub(crate) enum Failure {
         /// The error of the put.
         error: Error,
     },
-    /// The user has not agreed to the preview of `import` or `revert`.
+    /// The user has not agreed to the preview of `import` or `revert`, or to `history --forget`.
     #[error("nothing was changed, because the answer was not yes")]
     Declined,
     /// The history no longer has the changes of the revision to revert.

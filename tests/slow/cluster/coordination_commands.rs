@@ -492,7 +492,10 @@ fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotte
         }
     }
 
-    expect(&cluster, "history|--forget", 0, &json!({ "oldest_revision": 5, "bytes": 0 }))?;
+    expect(&cluster, "history|--forget", 2, &json!({ "error": "usage" }))?;
+    expect(&cluster, "history|--forget|--yes|--max-age|1h", 2, &json!({ "error": "usage" }))?;
+    expect(&cluster, "history", 0, &json!({ "oldest_revision": 1 }))?;
+    expect(&cluster, "history|--forget|--yes", 0, &json!({ "oldest_revision": 5, "bytes": 0 }))?;
     expect(&cluster, "log|app/a", 0, &json!({ "type": "summary", "oldest_revision": null }))?;
     let text = kv(&cluster, 0, "log app/")?.text().to_string();
     ensure!(text.contains("Add --prefix") && text.ends_with("current revision is 5.\n"), "{text}");

@@ -22,22 +22,24 @@ pub(crate) struct LogArguments {
     pub(crate) since: Option<u64>,
 }
 
-/// The arguments of `history`. Each is one write, so they exclude each other.
+/// The arguments of `history`. Each change is one write, so they exclude each other.
 #[derive(Debug, Args)]
-#[group(multiple = false)]
 pub(crate) struct HistoryArguments {
     /// First set how long a revision is kept after the next one, such as 1h [initially auto]
     ///
     /// `auto` keeps ten minutes for every user. For the role root, it keeps up to 30 days while the
     /// history is below 32 MiB and an eighth of the quota.
-    #[arg(long, value_name = "D", value_parser = max_age)]
+    #[arg(long, value_name = "D", value_parser = max_age, group = "change")]
     pub(crate) max_age: Option<MaxAge>,
     /// First limit the history to N bytes [initially only the quota limits it]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", group = "change")]
     pub(crate) max_bytes: Option<u64>,
-    /// First drop every value that has been deleted or overwritten so far
-    #[arg(long)]
+    /// First drop every value that has been deleted or overwritten so far, which cannot be undone
+    #[arg(long, group = "change")]
     pub(crate) forget: bool,
+    /// Do not ask before --forget
+    #[arg(long, requires = "forget")]
+    pub(crate) yes: bool,
 }
 
 impl HistoryArguments {

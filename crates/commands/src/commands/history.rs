@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use kvstore_protocol::client::{HistoryInfo, KeyRange};
 use serde_json::json;
 
+use super::replacement::confirm;
 use super::{Runner, done};
 use crate::Failure;
 use crate::arguments::history::{HistoryArguments, LogArguments, MaxAge};
@@ -28,6 +29,9 @@ impl Runner<'_> {
             self.writer()?.set_history_limit(max_bytes)?;
         }
         if arguments.forget {
+            if !arguments.yes {
+                confirm("Drop every deleted or overwritten value for good?", false)?;
+            }
             self.writer()?.forget_history()?;
         }
         let reply = self.client.history()?;

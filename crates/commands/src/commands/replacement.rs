@@ -112,7 +112,7 @@ impl Runner<'_> {
             return done(self.output.replaced(plan, &plan.value, 0));
         }
         if !flags.yes {
-            confirm(has_read_stdin)?;
+            confirm("Apply these changes?", has_read_stdin)?;
         }
         let (mut last, mut applied) = (None, 0);
         for part in &parts {
@@ -132,8 +132,8 @@ fn read_standard_input() -> io::Result<String> {
     decode_text(&bytes)
 }
 
-/// Asks on the terminal whether to apply the changes. Fails unless the answer is yes.
-fn confirm(has_read_stdin: bool) -> Result<(), Failure> {
+/// Asks `question` on the terminal. Fails unless the answer is yes.
+pub(super) fn confirm(question: &str, has_read_stdin: bool) -> Result<(), Failure> {
     let terminal: Option<Box<dyn Read>> = if io::stdin().is_terminal() {
         Some(Box::new(stdin()))
     } else if has_read_stdin && let Ok(terminal) = File::open("/dev/tty") {
@@ -148,7 +148,7 @@ fn confirm(has_read_stdin: bool) -> Result<(), Failure> {
     let mut answer = String::new();
     // If the terminal fails, the answer stays empty, which means no.
     _ = stderr()
-        .write_all(b"Apply these changes? [y/N] ")
+        .write_all(format!("{question} [y/N] ").as_bytes())
         .and_then(|()| BufReader::new(terminal).read_line(&mut answer));
     let is_yes = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
     if is_yes { Ok(()) } else { Err(Failure::Declined) }
