@@ -134,6 +134,8 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
     expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_age_ms": 600_000 }))?;
     expect(&cluster, "history|--max-age|1h", 0, &json!({ "max_age_ms": 3_600_000 }))?;
     expect(&cluster, "history|--max-bytes|2000000", 0, &json!({ "max_bytes": 2_000_000 }))?;
+    let lifted = expect(&cluster, "history|--max-bytes|unlimited", 0, &json!({ "ok": true }))?;
+    ensure!(lifted["max_bytes"].as_u64() > Some(2_000_000), "{lifted}");
     expect(&cluster, "delete|--all", 0, &json!({ "deleted": 1 }))?;
     Ok(())
 }
@@ -465,6 +467,7 @@ fn log_and_a_watch_that_asks_have_the_time_of_each_revision_until_it_is_forgotte
     expect(&cluster, "history", 0, &json!({ "automatic": true }))?;
     expect(&cluster, "history|--max-age|1h", 0, &json!({ "automatic": false }))?;
     expect(&cluster, "history|--max-age|auto", 0, &json!({ "automatic": true }))?;
+    ensure!(kv(&cluster, 0, "history")?.stderr.contains("30 days"));
     for command in ["put app/a 1", "put app/b 2", "put other 3", "delete --prefix app/"] {
         ensure!(kv(&cluster, 0, command)?.status == 0);
     }

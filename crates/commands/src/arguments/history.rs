@@ -31,8 +31,8 @@ pub(crate) struct HistoryArguments {
     /// history is below 32 MiB and an eighth of the quota.
     #[arg(long, value_name = "D", value_parser = max_age, group = "change")]
     pub(crate) max_age: Option<MaxAge>,
-    /// First limit the history to N bytes [initially only the quota limits it]
-    #[arg(long, value_name = "N", group = "change")]
+    /// First limit the history to N bytes. With `unlimited`, as initially, only the quota limits it
+    #[arg(long, value_name = "N", value_parser = max_bytes, group = "change")]
     pub(crate) max_bytes: Option<u64>,
     /// First drop every value that has been deleted or overwritten so far, which cannot be undone
     #[arg(long, group = "change")]
@@ -60,4 +60,11 @@ fn max_age(text: &str) -> Result<MaxAge, String> {
         return Ok(MaxAge::Automatic);
     }
     parse_duration(text).map(MaxAge::Fixed).map_err(|rule| format!("{rule}; or give auto"))
+}
+
+fn max_bytes(text: &str) -> Result<u64, &'static str> {
+    if text == "unlimited" {
+        return Ok(u64::MAX);
+    }
+    text.parse().map_err(|_| "give a number of bytes, or unlimited")
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use kvstore_cli::print_error;
 use kvstore_protocol::client::{HistoryInfo, KeyRange};
 use serde_json::json;
 
@@ -37,6 +38,12 @@ impl Runner<'_> {
         let reply = self.client.history()?;
         let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms, is_automatic } =
             reply.value;
+        if is_automatic && !self.settings.json {
+            print_error(
+                "kv_client: note: beyond max_age_ms, the history keeps up to 30 days while it is \
+                 small. With authentication, only the role root can read that part",
+            );
+        }
         let more = json!({
             "oldest_revision": oldest.0,
             "bytes": bytes,
