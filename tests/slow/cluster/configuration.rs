@@ -1,13 +1,15 @@
 //! Runs `export`, `import`, `revert`, `follow` and `scan --shallow` against a real cluster.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::{fs, iter};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Put, Txn};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::require_program;
-use kvstore_testkit::setup::{ProcessOutput, bootstrapped, kv, run, running};
+use kvstore_testkit::setup::{
+    ChildGuard, ProcessOutput, bootstrapped, eventually, kv, run, running,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -229,4 +231,14 @@ fn command_of_follow_may_ignore_more_input_than_a_pipe_holds() -> Result<()> {
     follow.expect("ran")?;
     client.put("app/small", "x")?;
     follow.expect("ran")
+}
+
+#[test]
+fn follow_exits_with_the_reader_of_its_output() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut command = kv_command(&cluster, 0, &["follow", "app/", "--", "cat"]);
+    let mut follow = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
+    drop(follow.0.stdout.take());
+    ensure!(eventually("follow exits", || follow.0.try_wait().ok().flatten())?.success());
+    Ok(())
 }

@@ -243,7 +243,7 @@ pub(super) fn note_custom_contender(key: &[u8]) {
 
 /// Makes this process exit once the program that reads its output has closed the pipe. A command
 /// that waits for changes would otherwise notice that only at its next line, which may never come.
-fn exit_with_reader() -> Result<(), Error> {
+pub(super) fn exit_with_reader() -> Result<(), Error> {
     let started = thread::Builder::new().name("reader".into()).spawn(|| {
         if stdout().wait_for_hang_up() {
             process::exit(DONE.into());

@@ -11,6 +11,7 @@ use kvstore_client::MirrorSnapshot;
 
 use super::Runner;
 use super::contact::{CHECK_INTERVAL, Contact};
+use super::coordination::exit_with_reader;
 use crate::arguments::configuration::FollowArguments;
 use crate::{Failure, export_file};
 
@@ -23,6 +24,7 @@ impl Runner<'_> {
     /// revisions and skips those that it has passed, so all changes during a run cause one more.
     pub(super) fn follow(&mut self, arguments: &FollowArguments) -> Result<u8, Failure> {
         let mirror = self.client.mirror(self.settings.name(&arguments.prefix)?)?;
+        exit_with_reader()?;
         let (mut contact, mut pause) = (Contact::default(), FIRST_RETRY_PAUSE);
         loop {
             let seen = mirror.snapshot()?;
