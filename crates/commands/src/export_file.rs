@@ -37,8 +37,14 @@ impl Writer {
     }
 }
 
-/// Parses an export. An error names its line and column.
+/// Parses an export. A syntax error names its line and column.
 pub(crate) fn parse(text: &str) -> serde_json::Result<BTreeMap<Bytes, Bytes>> {
+    // JSON never has this byte, and in UTF-16 each of its brackets does.
+    if text.contains('\0') {
+        return Err(serde_json::Error::custom(
+            "it has zero bytes, as UTF-16 without a byte order mark does; save it as UTF-8",
+        ));
+    }
     let mut parser = serde_json::Deserializer::from_str(text);
     let pairs = parser.deserialize_map(PairsVisitor)?;
     parser.end().map(|()| pairs)

@@ -106,7 +106,8 @@ fn import_of_a_wrong_file_names_the_problem_and_changes_nothing() -> Result<()> 
     let client = cluster.client()?;
     let revision = client.put("app/a", "old")?.revision;
     for (input, problem) in [
-        ("", "EOF"),
+        ("", "(no FILE follows the prefix app/): EOF"),
+        ("{\0}\0", "UTF-16 without a byte order mark"),
         ("{}", "at least one key"),
         (r#"{"app/b": "1", "web/a": "2"}"#, r#""web/a" is not under the prefix "app/""#),
         ("{\"app/b\": \"1\",\n\"app/b\": \"2\"}", "a second time at line 2"),

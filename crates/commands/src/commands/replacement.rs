@@ -42,9 +42,13 @@ impl Runner<'_> {
     pub(super) fn import(&mut self, arguments: &ImportArguments) -> Result<u8, Failure> {
         let prefix = self.settings.name(&arguments.prefix)?;
         let file = arguments.file.as_ref().filter(|file| !self.settings.is_stream(file));
-        let source = file.map_or("standard input".into(), |file| file.to_string_lossy());
+        let source = match file {
+            Some(file) => file.display().to_string(),
+            None if arguments.file.is_some() => "standard input".to_owned(),
+            None => format!("standard input (no FILE follows the prefix {})", shell_word(&prefix)),
+        };
         let pairs = file
-            .map_or_else(read_standard_input, |file| read_text(Path::new(file)))
+            .map_or_else(|| read_standard_input(&source), |file| read_text(Path::new(file)))
             .and_then(|text| export_file::parse(&text).map_err(io::Error::other))
             .map_err(|why| Rejection::Invalid.error(format!("cannot import {source}: {why}")))?;
         let plan = self.client.plan_import(prefix, pairs, arguments.prune)?;
@@ -123,9 +127,9 @@ impl Runner<'_> {
     }
 }
 
-fn read_standard_input() -> io::Result<String> {
+fn read_standard_input(source: &str) -> io::Result<String> {
     if io::stdin().is_terminal() {
-        print_error("kv_client: reading the keys from the terminal; press Ctrl-D to finish");
+        print_error(format_args!("kv_client: reading {source}; press Ctrl-D to finish"));
     }
     let mut bytes = Vec::new();
     stdin().read_to_end(&mut bytes)?;
