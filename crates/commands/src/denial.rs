@@ -48,6 +48,8 @@ pub(crate) fn explain(command: &ClientCommand, settings: &ClientSettings) -> Str
 fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<String> {
     use ClientCommand as C;
     const BOTH: &str = "read and write";
+    const WHOLE_REVERT: &str = "all keys unless --prefix limits the revert, and write \
+                                permission for those that it changes";
     // An argument that cannot be decoded fails before any request is sent.
     let name = |argument: &OsString| settings.name(argument).unwrap_or_default();
     let keys = |argument: &OsString, is_prefix: bool| {
@@ -73,7 +75,7 @@ fn permission(command: &ClientCommand, settings: &ClientSettings) -> Option<Stri
         C::Import(import) => (BOTH, keys(&import.prefix, true).to_string()),
         C::Revert(revert) => match &revert.prefix {
             Some(prefix) => (BOTH, keys(prefix, true).to_string()),
-            None => (BOTH, "all keys, unless --prefix limits the revert".to_owned()),
+            None => ("read", WHOLE_REVERT.to_owned()),
         },
         C::Watch(watch) => ("read", keys(&watch.key, watch.prefix).to_string()),
         C::Log(log) => ("read", keys(&log.key, log.prefix).to_string()),
@@ -140,6 +142,11 @@ mod tests {
             ("watch|a\n", r#"read permission for the key "a\n""#),
             ("import|a/|file", r#"read and write permission for the prefix "a/""#),
             ("revert|7|--prefix|a/", r#"read and write permission for the prefix "a/""#),
+            (
+                "revert|7",
+                "read permission for all keys unless --prefix limits the revert, and write \
+                 permission for those that it changes",
+            ),
             ("follow|a/|--|true", r#"read permission for the prefix "a/""#),
             ("du", "read permission for all keys"),
             ("lock|job|--|true", r#"read and write permission for the prefix "job/""#),
