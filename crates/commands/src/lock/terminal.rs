@@ -14,8 +14,8 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, Stdio};
 
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getpgrp, getpid, kill_current_process_group, kill_process,
-    setpgid, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_current_process_group, kill_process, setpgid,
+    waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
@@ -115,8 +115,9 @@ impl Terminal {
         // A background process that changes the foreground group is stopped by SIGTTOU, and
         // blocking that signal needs unsafe code. So join the foreground group for this one call. A
         // session leader cannot join another group, but its terminal is released when it exits.
-        let original = getpgrp();
-        if self.foreground() == Some(self.command.0) && setpgid(None, Some(self.command.0)).is_ok()
+        if let Some(original) = process_group()
+            && self.foreground() == Some(self.command.0)
+            && setpgid(None, Some(self.command.0)).is_ok()
         {
             self.give_to(original);
             _ = setpgid(None, Some(original));
@@ -135,7 +136,7 @@ impl Terminal {
     }
 
     pub(super) fn is_in_foreground(&self) -> bool {
-        self.foreground().is_some_and(|group| group == getpgrp())
+        self.foreground().is_some_and(|group| Some(group) == process_group())
     }
 
     fn give_to(&self, group: Pid) {
@@ -143,6 +144,12 @@ impl Terminal {
             _ = tcsetpgrp(device, group);
         }
     }
+}
+
+/// Returns the group of this process, or `None` if that is outside its PID namespace, as for the
+/// first process of some containers. rustix's `getpgrp` would panic there.
+fn process_group() -> Option<Pid> {
+    Pid::from_raw(nix::unistd::getpgrp().as_raw())
 }
 
 /// Runs the witness, which only waits for the end of its standard input.
