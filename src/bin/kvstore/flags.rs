@@ -68,9 +68,8 @@ pub(crate) struct Flags {
     /// The heartbeat interval, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = Timing::DEFAULT_HEARTBEAT_MS, help_heading = "Timing")]
     pub(crate) heartbeat_ms: u64,
-    /// The range of the randomized election timeout, in milliseconds.
-    ///
-    /// While a client waits, a frozen leader is replaced much sooner, unless you raise this range.
+    /// The range of the randomized election timeout, in milliseconds. Raising it also turns off
+    /// the early replacement of a frozen leader.
     #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
     #[arg(help_heading = "Timing")]
     pub(crate) election_ms: String,

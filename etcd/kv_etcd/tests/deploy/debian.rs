@@ -665,7 +665,8 @@ fn setup_overwrites_nothing_and_marks_only_an_empty_machine_of_a_new_cluster() -
     machines.run(1, "test ! -e /run/kvstore-bootstrap; test -e root.key")?;
 
     machines.run(1, &format!("touch /run/kvstore-bootstrap; kvstore-setup join {nodes}"))?;
-    wait_for_node_log(&machines, "this node was started to join an existing cluster")?;
+    wait_for_node_log(&machines, "no cluster yet")?;
+    machines.check(1, "ps -o args= $(systemctl show -P MainPID kvstore)", "--join")?;
     check_refusal("test ! -e root.key", "node.env exists")?;
     let modes = "cd /etc/kvstore; stat -c %U:%a root.key node-1.key";
     machines.check(1, modes, "root:600\nkvstore:600")
