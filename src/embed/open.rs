@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use kvstore_client::unstable::system_random;
 use kvstore_core::types::Incarnation;
 use kvstore_storage::{FileDisk, Storage};
 
@@ -13,7 +14,6 @@ use crate::server::{NodeContext, Server, StartError, take_ports};
 /// Takes the ports, and loads the data directory. Returns the node, the address that it advertises,
 /// and one at which this machine reaches its listener. Stores a handle in `directory_lock` that keeps
 /// the directory locked.
-#[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic node")]
 pub(super) fn open(
     mut config: ServerConfig,
     context: NodeContext,
@@ -35,7 +35,7 @@ pub(super) fn open(
     let disk = FileDisk::for_recovery(&config.data_dir)?;
     *directory_lock = Some(disk.share());
     let (storage, recovered) =
-        Storage::open(disk, config.node, config.storage_options(), Incarnation(rand::random()))?;
-    let server = Server::open(&config, context, ports, storage, recovered, rand::random())?;
+        Storage::open(disk, config.node, config.storage_options(), Incarnation(system_random()))?;
+    let server = Server::open(&config, context, ports, storage, recovered, system_random())?;
     Ok((server, config.advertise, listener))
 }

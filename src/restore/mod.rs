@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::Context;
+use kvstore_client::unstable::system_random;
 use kvstore_core::time::Clock;
 use kvstore_core::types::{ClusterId, Incarnation, LogIndex, Revision, Term};
 use kvstore_storage::{
@@ -147,7 +148,6 @@ impl Source {
     /// # Errors
     /// Fails with a [`SourceError`], an [`OpenError`] or a [`RestoreError`]. A directory that this
     /// call has created is then removed.
-    #[expect(clippy::disallowed_methods, reason = "the new ids must be unique")]
     pub fn restore(
         self,
         config: &ServerConfig,
@@ -157,9 +157,9 @@ impl Source {
         let (old, new) = (self.revision, revision.unwrap_or_else(|| revision_at(now)));
         let lowest = self.state.revision().next();
         anyhow::ensure!(lowest <= new, SourceError::Revision { old, new, lowest });
-        let cluster = self.cluster.restored(rand::random());
+        let cluster = self.cluster.restored(system_random());
         reject_directories_in(&config.data_dir).map_err(RestoreError::from)?;
-        let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
+        let member = Member { id: config.node, incarnation: Incarnation(system_random()) };
         let takes_free_port = config.bootstrap.takes_free_port;
         let address = if takes_free_port { String::new() } else { config.advertise.clone() };
         let configuration =

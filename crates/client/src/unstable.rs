@@ -5,7 +5,7 @@
 pub use crate::blocking::Admin;
 pub use crate::core::dispatcher;
 pub use crate::core::leases::{MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
-pub use crate::driver::connection;
+pub use crate::driver::{connection, system_random};
 pub use crate::operations::NodeView;
 pub use crate::shared::LocalNode;
 pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};

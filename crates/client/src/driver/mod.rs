@@ -21,12 +21,29 @@ use kvstore_protocol::client::Request;
 use kvstore_tls::{Credential, Tls};
 use mio::Token;
 use mio::event::Event;
+use rand::RngExt;
+use rand::distr::{Distribution, StandardUniform};
+use rand::rand_core::UnwrapErr;
 
 use self::connection::ServerFrame;
 use self::link::{Dialler, Link, LinkEvent};
 pub use self::network::Network;
 use super::core::dispatcher::{Action, CallId, CallResult, Dispatcher};
 use super::core::{LinkId, Result};
+
+/// Returns a random value from the operating system. The children of a `fork` inherit the state of
+/// rand's thread generator, so they would all choose the same session, and the write of one could
+/// pass for another's retry.
+///
+/// # Panics
+/// If the operating system has no source of randomness.
+#[must_use]
+pub fn system_random<T>() -> T
+where
+    StandardUniform: Distribution<T>,
+{
+    UnwrapErr(rand::rngs::SysRng).random()
+}
 
 /// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token,
 /// so that a late event cannot be mistaken for one of a newer socket.
@@ -78,16 +95,12 @@ impl Driver {
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if the endpoints are missing or malformed, or their
     /// schemes contradict each other or `tls`.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "draws the seed for the deterministic dispatcher"
-    )]
     pub fn connect(
         endpoints: &[String],
         tls: Option<Credential>,
         registration: Registration,
     ) -> Result<Self> {
-        Self::with_seed(endpoints, tls, registration, rand::random())
+        Self::with_seed(endpoints, tls, registration, system_random())
     }
 
     /// Creates a driver like [`connect`](Self::connect), whose random choices follow from `seed`.

@@ -14,6 +14,7 @@ use crate::core::dispatcher::CallId;
 use crate::core::leases::LeaseStatus;
 use crate::core::{Error, Pager, Reply, Result};
 use crate::driver::check::check_operation;
+use crate::driver::system_random;
 use crate::shared::State;
 
 /// Leases.
@@ -170,7 +171,8 @@ impl Drop for Unconfirmed<'_> {
 pub(super) fn rising_lease_id() -> LeaseId {
     const RANDOM_BITS: u32 = 28;
     let micros = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as i64;
-    LeaseId((micros << RANDOM_BITS) & i64::MAX | rand::random_range(1..1 << RANDOM_BITS))
+    let random = (system_random::<u32>() >> (u32::BITS - RANDOM_BITS)).max(1);
+    LeaseId((micros << RANDOM_BITS) & i64::MAX | i64::from(random))
 }
 
 fn grant(id: LeaseId, ttl: Duration) -> Operation {

@@ -57,7 +57,7 @@ use self::update_queues::UpdateQueues;
 pub use self::watches::AsyncWatcher;
 use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
 use super::core::{Error, Pager, Rejection, Reply, Result, WriteId};
-use super::driver::Driver;
+use super::driver::{Driver, system_random};
 use super::shared::{Handle, LocalNode, Mode, Shared, Unsent};
 
 /// The settings for [`AsyncClient::connect`] and [`Client::connect`](super::Client::connect).
@@ -232,8 +232,7 @@ impl AsyncClient {
         let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
         let login_name = user.as_ref().map(|(name, _)| Arc::from(name.as_str()));
         if let Some((name, password)) = user {
-            #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
-            handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());
+            handle.shared.lock().driver.dispatcher.set_user(name, password, system_random());
         }
         let consistency = Consistency::default();
         Ok(Self {

@@ -10,6 +10,7 @@ use kvstore_protocol::client::{
 use super::update_queues::{Place, Version};
 use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
+use crate::driver::system_random;
 
 /// The longest pause of an update that keeps losing to other clients.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -143,8 +144,7 @@ impl AsyncClient {
                 // never win against one whose updates follow each other directly.
                 if failures % 2 == 0 {
                     let longest = (client.now().since(began) * failures).min(MAX_BACKOFF);
-                    #[expect(clippy::disallowed_methods, reason = "clients must not pause alike")]
-                    let pause = longest.mul_f64(rand::random());
+                    let pause = longest.mul_f64(system_random());
                     client.sleep_until(give_up_at.min(client.now() + pause)).await;
                 } else if let Some(OpResult::Range(range)) = reply.value.results.first() {
                     found = Some(reply.with_value(range.pairs.first().map(version_of)));

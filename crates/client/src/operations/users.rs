@@ -9,6 +9,7 @@ use kvstore_protocol::client::{KeyRange, Operation, RequestBody, ResponseBody, S
 use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
 use crate::driver::check::check_key;
+use crate::driver::system_random;
 
 /// Users and roles.
 ///
@@ -283,8 +284,7 @@ impl AsyncClient {
         if password.is_empty() {
             return Err(Rejection::Invalid.error("the password is empty: give 1 to 72 bytes"));
         }
-        #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
-        let salt = rand::random();
+        let salt = system_random();
         let password = Secret::new(password);
         let body = RequestBody::HashPassword { name: user_name(name)?, password, salt };
         Ok(self.call(body, part!(ResponseBody::Users(UserReport::Hash(hash)) => hash)).await?.value)
