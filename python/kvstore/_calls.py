@@ -1,0 +1,223 @@
+"""Derives a blocking method and one for asyncio from each function that returns a native call."""
+
+import asyncio
+import functools
+import inspect
+import os
+import weakref
+from collections.abc import Callable, Coroutine, Generator
+from datetime import timedelta
+from types import TracebackType
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, overload
+
+from ._errors import Error
+from ._native import Call, Wakeups
+
+Data: TypeAlias = str | bytes
+Duration: TypeAlias = float | timedelta
+Path: TypeAlias = str | os.PathLike[str]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+B = TypeVar("B", bound="Blocking")
+A = TypeVar("A", bound="Async")
+
+
+class _Waiters:
+    """The pending calls of one event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        # This reference keeps another loop from getting the same id.
+        self.loop = loop
+        self.wakeups = Wakeups()
+        self.futures: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.wakeups.take():
+            future = self.futures.get(token)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+# An entry lives for as long as its loop is open, because only the loop's reader refers to it.
+_waiters: weakref.WeakValueDictionary[int, _Waiters] = weakref.WeakValueDictionary()
+
+
+async def run(call: Call[T]) -> T:
+    """Await `call`. Cancelling the task drops its future."""
+    loop = asyncio.get_running_loop()
+    waiters = _waiters.get(id(loop))
+    if waiters is None:
+        waiters = _waiters[id(loop)] = _Waiters(loop)
+    token = id(call)
+    try:
+        while (result := call.poll(waiters.wakeups, token)) is None:
+            future = waiters.futures[token] = loop.create_future()
+            await future
+        return result[0]
+    finally:
+        waiters.futures.pop(token, None)
+        call.cancel()
+
+
+class operation(Generic[P, T]):
+    """Decorates a method. Subclasses of Blocking wait for its call, and those of Async await it."""
+
+    def __init__(self, begin: Callable[Concatenate[Any, P], Call[T]]) -> None:
+        self.begin: Callable[..., Call[T]] = begin
+
+    @overload
+    def __get__(self, instance: "Blocking", owner: object) -> Callable[P, T]: ...
+    @overload
+    def __get__(self, instance: "Async", owner: object) -> Callable[P, Coroutine[Any, Any, T]]: ...
+    def __get__(self, instance: object, owner: object) -> Any:
+        return self
+
+    def blocking(self) -> Callable[..., Any]:
+        begin = self.begin
+        return lambda *args, **kwargs: begin(*args, **kwargs).wait()
+
+    def awaitable(self) -> Callable[..., Any]:
+        async def method(*args: Any, **kwargs: Any) -> T:
+            return await run(self.begin(*args, **kwargs))
+
+        return method
+
+
+class opener(Generic[P, B, A]):
+    """An operation whose result is wrapped in one of two classes, and must be closed."""
+
+    def __init__(
+        self,
+        blocking: Callable[[Any], B],
+        awaitable: Callable[[Any], A],
+        begin: Callable[Concatenate[Any, P], Call[Any]],
+    ) -> None:
+        self.begin: Callable[..., Call[Any]] = begin
+        self._classes = blocking, awaitable
+
+    @overload
+    def __get__(self, instance: "Blocking", owner: object) -> Callable[P, B]: ...
+    @overload
+    def __get__(self, instance: "Async", owner: object) -> Callable[P, "Opening[A]"]: ...
+    def __get__(self, instance: object, owner: object) -> Any:
+        return self
+
+    def blocking(self) -> Callable[..., Any]:
+        return lambda *args, **kwargs: self._classes[0](self.begin(*args, **kwargs).wait())
+
+    def awaitable(self) -> Callable[..., Any]:
+        return lambda *args, **kwargs: Opening(self.begin(*args, **kwargs), self._classes[1])
+
+
+class opens(Generic[B, A]):
+    """Decorates a method as an `opener`."""
+
+    def __init__(self, blocking: Callable[[Any], B], awaitable: Callable[[Any], A]) -> None:
+        self._classes = blocking, awaitable
+
+    def __call__(self, begin: Callable[Concatenate[Any, P], Call[Any]]) -> opener[P, B, A]:
+        return opener(*self._classes, begin)
+
+
+def _derive_methods(cls: type, *, is_blocking: bool) -> None:
+    for name, member in inspect.getmembers_static(cls):
+        if isinstance(member, operation | opener):
+            method = member.blocking() if is_blocking else member.awaitable()
+            setattr(cls, name, functools.wraps(member.begin)(method))
+
+
+class Closable:
+    """What the blocking and the asynchronous context managers have in common."""
+
+    _native: Any
+
+    def _close(self) -> Call[None]:
+        call: Call[None] = self._native.close()
+        return call
+
+    def _enter(self) -> None:
+        """Runs before a `with` block."""
+
+
+def _report(failure: Error, pending: BaseException | None) -> None:
+    """Raise the failure to close an object, unless that would hide the block's own exception."""
+    if pending is None:
+        raise failure
+    pending.add_note(f"Leaving the block failed too: {failure}")
+
+
+class Blocking(Closable):
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _derive_methods(cls, is_blocking=True)
+
+    def close(self) -> None:
+        """Do what leaving a `with` block does. A second call does nothing."""
+        self._close().wait()
+
+    def __enter__(self) -> Self:
+        self._enter()
+        return self
+
+    def __exit__(
+        self, kind: object, pending: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self.close()
+        except Error as failure:
+            _report(failure, pending)
+
+
+class Async(Closable):
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _derive_methods(cls, is_blocking=False)
+
+    async def close(self) -> None:
+        """Do what leaving an `async with` block does. A second call does nothing."""
+        await run(self._close())
+
+    async def __aenter__(self) -> Self:
+        self._enter()
+        return self
+
+    async def __aexit__(
+        self, kind: object, pending: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            await self.close()
+        except Error as failure:
+            _report(failure, pending)
+
+
+class Opening(Coroutine[Any, Any, A]):
+    """A coroutine that opens an object. It can also be used directly in `async with`."""
+
+    def __init__(self, call: Call[Any], wrap: Callable[[Any], A]) -> None:
+        async def open() -> A:
+            return wrap(await run(call))
+
+        self._coroutine = open()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._coroutine.throw(*exception)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, A]:
+        return self._coroutine.__await__()
+
+    async def __aenter__(self) -> A:
+        self._opened = await self
+        return await self._opened.__aenter__()
+
+    async def __aexit__(
+        self, kind: object, pending: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._opened.__aexit__(kind, pending, traceback)

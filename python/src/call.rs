@@ -1,0 +1,162 @@
+//! Runs a future for a blocking caller, or for asyncio.
+
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::panic::{self, AssertUnwindSafe};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use futures_channel::oneshot;
+use pyo3::IntoPyObjectExt;
+use pyo3::exceptions::PyTimeoutError;
+use pyo3::prelude::*;
+
+use crate::errors::{Failure, Result};
+use crate::owned::Owned;
+use crate::values::Seconds;
+
+/// How often a blocked thread looks for a signal, because a signal does not unpark it.
+const SIGNAL_CHECK: Duration = Duration::from_millis(100);
+
+/// The result of a call that returns `None`. Rust's `()` would become an empty tuple.
+pub(crate) const NONE: Option<bool> = None;
+
+type Task = Pin<Box<dyn Future<Output = Result<Py<PyAny>>> + Send>>;
+
+/// An operation that begins with its first poll.
+#[pyclass(frozen, generic, module = "kvstore._native")]
+pub(crate) struct Call(Owned<Task>);
+
+impl Call {
+    pub(crate) fn new<T: for<'py> IntoPyObject<'py>>(
+        future: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Self {
+        Self(Owned::new(Box::pin(async {
+            let value = future.await?;
+            // The polling thread already has the GIL.
+            Ok(Python::attach(|py| value.into_py_any(py))?)
+        })))
+    }
+
+    /// Returns a call that has nothing to do.
+    pub(crate) fn done() -> Self {
+        Self::new(async { Ok(NONE) })
+    }
+
+    /// Runs `work`, which blocks, on a new thread. A wait for it can then be interrupted.
+    pub(crate) fn on_thread<T: for<'py> IntoPyObject<'py> + Send + 'static>(
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Self {
+        Self::new(async {
+            let (sender, receiver) = oneshot::channel();
+            let run = || _ = sender.send(panic::catch_unwind(AssertUnwindSafe(work)));
+            thread::Builder::new().name("kv-python".to_owned()).spawn(run).map_err(PyErr::from)?;
+            // The test cluster reports its failures by panicking.
+            receiver.await.expect("the thread always sends").unwrap_or_else(|panic| {
+                let message = panic.downcast_ref::<String>().map_or("a panic", String::as_str);
+                Err(Failure::Other("failed", message.to_owned()))
+            })
+        })
+    }
+
+    /// Polls the future with the GIL, which is safe because a poll never waits for the network.
+    fn step(&self, waker: &Waker) -> Result<Option<Py<PyAny>>> {
+        let mut task = self.0.take()?.ok_or_else(Failure::closed)?;
+        match task.as_mut().poll(&mut Context::from_waker(waker)) {
+            Poll::Ready(result) => result.map(Some),
+            Poll::Pending => {
+                *self.0.lock()? = Some(task);
+                Ok(None)
+            }
+        }
+    }
+}
+
+#[pymethods]
+impl Call {
+    /// Blocks without the GIL until the call ends. After `limit` or a signal, cancels it.
+    #[pyo3(signature = (limit=None))]
+    fn wait(&self, py: Python<'_>, limit: Option<Seconds>) -> PyResult<Py<PyAny>> {
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let end = limit.and_then(|limit| Instant::now().checked_add(limit.0));
+        loop {
+            if let Some(value) = self.step(&waker)? {
+                return Ok(value);
+            }
+            if end.is_some_and(|end| end <= Instant::now()) {
+                self.cancel();
+                return Err(PyTimeoutError::new_err("the call did not end in time"));
+            }
+            py.detach(|| thread::park_timeout(SIGNAL_CHECK));
+            py.check_signals().inspect_err(|_| self.cancel())?;
+        }
+    }
+
+    /// Returns a tuple of the result. Otherwise `wakeups` gets `token` once a poll is worthwhile.
+    fn poll(&self, wakeups: &Wakeups, token: usize) -> Result<Option<(Py<PyAny>,)>> {
+        let waker = Waker::from(Arc::new(Enqueue(Arc::clone(&wakeups.0), token)));
+        Ok(self.step(&waker)?.map(|value| (value,)))
+    }
+
+    /// Drops the future, unless it has ended.
+    fn cancel(&self) {
+        drop(self.0.take());
+    }
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// The tokens of one event loop's woken calls. Its descriptor is readable while there are any.
+#[pyclass(frozen, module = "kvstore._native")]
+pub(crate) struct Wakeups(Arc<Queue>);
+
+struct Queue {
+    tokens: Mutex<Vec<usize>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+#[pymethods]
+impl Wakeups {
+    #[new]
+    fn new() -> PyResult<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        reader.set_nonblocking(true)?;
+        writer.set_nonblocking(true)?;
+        Ok(Self(Arc::new(Queue { tokens: Mutex::default(), reader, writer })))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.reader.as_raw_fd()
+    }
+
+    fn take(&self) -> Vec<usize> {
+        // Read first, so that a token which arrives meanwhile leaves its byte in the socket.
+        _ = (&self.0.reader).read(&mut [0; 64]);
+        std::mem::take(&mut self.0.tokens.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+struct Enqueue(Arc<Queue>, usize);
+
+impl Wake for Enqueue {
+    fn wake(self: Arc<Self>) {
+        let mut tokens = self.0.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        tokens.push(self.1);
+        let is_first = tokens.len() == 1;
+        drop(tokens);
+        if is_first {
+            _ = (&self.0.writer).write(&[0]);
+        }
+    }
+}

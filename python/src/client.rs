@@ -1,0 +1,227 @@
+//! The calls of a client. `kvstore._client` documents them.
+
+use std::path::PathBuf;
+
+use kvstore::client::{
+    AsyncClient, Bytes, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
+    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, Update,
+    WatchOptions, WriteId,
+};
+use kvstore_protocol::address;
+use pyo3::prelude::*;
+
+use crate::call::Call;
+use crate::errors::{Failure, Result};
+use crate::handles::{Items, Lease, Lock, Mirror, Source};
+use crate::owned::Owned;
+use crate::values::{Data, KeyValue, Seconds, Txn, TxnResult};
+
+/// A user's name and password.
+pub(crate) type Login = Option<(String, Data)>;
+
+#[pyclass(frozen, module = "kvstore._native")]
+pub(crate) struct Client(Owned<AsyncClient>);
+
+impl Client {
+    pub(crate) fn connect(mut options: Options, login: Login) -> Result<Self> {
+        if let Some((name, password)) = login {
+            options = options.with_user(name, password);
+        }
+        Ok(Self(Owned::new(AsyncClient::connect(options)?)))
+    }
+
+    fn call<T: for<'py> IntoPyObject<'py>, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        operation: impl FnOnce(AsyncClient) -> F,
+    ) -> Result<Call> {
+        Ok(Call::new(operation(self.0.get()?)))
+    }
+}
+
+/// Reads a client id as it is displayed.
+fn client_id(text: &str) -> Result<ClientId> {
+    let digits = text.strip_prefix("library:").filter(|digits| digits.len() == 32);
+    match digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()) {
+        Some(id) => {
+            Ok(ClientId::Ephemeral { born: ClusterTime((id >> 64) as u64), nonce: id as u64 })
+        }
+        None => ClientName::new(text.as_bytes()).map(ClientId::Named).ok_or_else(|| {
+            Failure::invalid(format!("{text:?} is no client id: give 1 to 64 bytes"))
+        }),
+    }
+}
+
+#[pymethods]
+impl Client {
+    #[new]
+    fn new(
+        endpoints: &str,
+        login: Login,
+        ca: Option<PathBuf>,
+        cert: Option<PathBuf>,
+        key: Option<PathBuf>,
+    ) -> Result<Self> {
+        // A bare port is on this machine, as for `kv_client`. The client checks all other forms.
+        let complete = |part: &str| match part.parse::<u16>() {
+            Ok(port) => format!("127.0.0.1:{port}"),
+            Err(_) => part.to_owned(),
+        };
+        let has_tls = ca.is_some() || cert.is_some() || key.is_some();
+        let tls = has_tls.then(|| Credential::read(&CredentialFiles { ca, cert, key, crl: None }));
+        let options = Options::new(address::split_list(endpoints).map(complete));
+        Self::connect(options.with_tls(tls.transpose().map_err(Failure::invalid)?), login)
+    }
+
+    fn with_options(
+        &self,
+        timeout: Option<Seconds>,
+        stale: Option<bool>,
+        write_id: Option<(String, u64)>,
+    ) -> Result<Self> {
+        let mut client = self.0.get()?;
+        if let Some(timeout) = timeout {
+            client.set_timeout(timeout.0);
+        }
+        if let Some(stale) = stale {
+            let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
+            client = client.with_consistency(consistency);
+        }
+        if let Some((id, sequence)) = write_id {
+            let id = WriteId { client: client_id(&id)?, sequence: Sequence(sequence) };
+            client = client.with_write_id(id);
+        }
+        Ok(Self(Owned::new(client)))
+    }
+
+    fn close(&self) -> Result<Call> {
+        self.0.take().map(|_| Call::done())
+    }
+
+    fn get(&self, key: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.get(key).await?.value.map(Data)) })
+    }
+
+    fn get_text(&self, key: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.get_text(key).await?.value) })
+    }
+
+    fn get_pair(&self, key: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.get_pair(key).await?.value.map(KeyValue::from)) })
+    }
+
+    fn put(&self, key: Data, value: Data, lease: Option<i64>) -> Result<Call> {
+        self.call(|client| async move {
+            let reply = match lease {
+                Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await,
+                None => client.put(key, value).await,
+            };
+            Ok(reply?.revision.0)
+        })
+    }
+
+    fn delete(&self, key: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.delete(key).await?.value) })
+    }
+
+    fn delete_prefix(&self, prefix: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.delete_range(prefix.keys(true)).await?.value) })
+    }
+
+    fn cas(&self, key: Data, expected: Option<Data>, new: Data) -> Result<Call> {
+        self.call(|client| async move {
+            let expected = expected.as_ref().map(Data::as_ref);
+            Ok(client.compare_and_set(key, expected, new).await?.value == Comparison::Set)
+        })
+    }
+
+    fn add(&self, key: Data, amount: i64, ttl: Option<Seconds>) -> Result<Call> {
+        self.call(|client| async move {
+            let reply = match ttl {
+                Some(ttl) => client.add_with_ttl(key, amount, ttl.0).await,
+                None => client.add(key, amount).await,
+            };
+            Ok(reply?.value)
+        })
+    }
+
+    fn update(&self, key: Data, change: Py<PyAny>) -> Result<Call> {
+        let change = move |old: Option<&[u8]>| -> Result<Update<Data>> {
+            let old = old.map(|old| Data(Bytes::copy_from_slice(old)));
+            let new: Option<Data> = Python::attach(|py| change.call1(py, (old,))?.extract(py))?;
+            Ok(new.map_or(Update::Keep, Update::Put))
+        };
+        self.call(|client| async move {
+            let update = client.try_update(key, change).await?.value;
+            Ok(if let Update::Put(new) = update { Some(new) } else { None })
+        })
+    }
+
+    fn txn(&self, txn: Txn) -> Result<Call> {
+        self.call(|client| async move {
+            let reply = client.txn(txn.0).await?;
+            Ok(TxnResult::new(reply.value, reply.revision))
+        })
+    }
+
+    fn scan(
+        &self,
+        start: Data,
+        end: Option<Data>,
+        revision: u64,
+        limit: u64,
+        keys_only: bool,
+        descending: bool,
+    ) -> Result<Items> {
+        let keys = match end {
+            Some(end) => KeyRange::between(start.0, end.0),
+            None => start.keys(true),
+        };
+        let revision = Revision(revision);
+        let range = Range { revision, limit, keys_only, descending, ..Range::new(keys) };
+        Ok(Items::new(Source::Pages(self.0.get()?.scan(range))))
+    }
+
+    fn watch(&self, key: Data, prefix: bool, start: u64, previous: bool) -> Result<Call> {
+        let options = WatchOptions::default().with_from(Revision(start)).with_previous(previous);
+        self.call(|client| async move {
+            Ok(Items::new(Source::Changes(client.watch(key.keys(prefix), options).await?)))
+        })
+    }
+
+    fn mirror(&self, prefix: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(Mirror::new(client.mirror(prefix).await?)) })
+    }
+
+    fn lease(&self, ttl: Seconds) -> Result<Call> {
+        self.call(|client| async move { Ok(Lease::new(client.lease(ttl.0).await?, client)) })
+    }
+
+    fn campaign(
+        &self,
+        name: Data,
+        value: Data,
+        ttl: Seconds,
+        wait: Option<Seconds>,
+    ) -> Result<Call> {
+        self.call(|client| async move {
+            let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
+            Ok(Lock::new(client.campaign(name, value, ttl.0, &deadline).await?, client))
+        })
+    }
+
+    fn try_lock(&self, name: Data, ttl: Seconds) -> Result<Call> {
+        self.call(|client| async move {
+            Ok(client.try_lock(name, ttl.0).await?.map(|lock| Lock::new(lock, client)))
+        })
+    }
+
+    fn leader(&self, name: Data) -> Result<Call> {
+        self.call(|client| async move { Ok(client.leader(name).await?.value.map(KeyValue::from)) })
+    }
+
+    fn observe(&self, name: Data) -> Result<Call> {
+        self.call(
+            |client| async move { Ok(Items::new(Source::Leaders(client.observe(name).await?))) },
+        )
+    }
+}

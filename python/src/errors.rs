@@ -1,0 +1,75 @@
+//! Turns errors into the exceptions of `kvstore._errors`.
+
+use kvstore::NodeError;
+use kvstore::client::Error;
+use pyo3::prelude::*;
+
+use crate::values::Txn;
+
+pub(crate) type Result<T> = std::result::Result<T, Failure>;
+
+/// An error that any thread can create without the GIL.
+pub(crate) enum Failure {
+    Client(Error),
+    Python(PyErr),
+    /// The error's code and its message.
+    Other(&'static str, String),
+}
+
+impl Failure {
+    pub(crate) fn closed() -> Self {
+        Self::Other("closed", "this object is closed: create a new one".to_owned())
+    }
+
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::Other("invalid", message.to_string())
+    }
+
+    fn exception(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
+        let errors = py.import("kvstore._errors")?;
+        let error = match self {
+            Self::Client(error) => error,
+            Self::Python(error) => return Err(error),
+            Self::Other(code, message) => return errors.call_method1("create", (code, message)),
+        };
+        let exception = errors
+            .call_method1("create", (error.code(), error.to_string(), error.is_transient()))?;
+        match error {
+            Error::Unknown { identity, update, .. } => {
+                let id = identity.map(|id| (id.client.to_string(), id.sequence.0));
+                exception.setattr("write_id", id)?;
+                exception.setattr("txn", update.map(|txn| Txn(*txn)))?;
+            }
+            Error::ResultsLost { succeeded, revision, .. } => {
+                exception.setattr("succeeded", succeeded)?;
+                exception.setattr("revision", revision.0)?;
+            }
+            _ => {}
+        }
+        Ok(exception)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Client(error)
+    }
+}
+
+impl From<NodeError> for Failure {
+    fn from(error: NodeError) -> Self {
+        Self::Other("node", error.to_string())
+    }
+}
+
+impl From<PyErr> for Failure {
+    fn from(error: PyErr) -> Self {
+        Self::Python(error)
+    }
+}
+
+impl From<Failure> for PyErr {
+    fn from(failure: Failure) -> Self {
+        Python::attach(|py| failure.exception(py).map_or_else(|error| error, PyErr::from_value))
+    }
+}
