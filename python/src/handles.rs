@@ -77,7 +77,7 @@ impl Lock {
                 // Another caller is in `wait_lost`, which the revocation ends.
                 Err(lock) => match client.revoke_lease(lock.lease()).await {
                     Err(Error::Store(StoreError::LeaseNotFound(_))) => Err(Error::LockLost)?,
-                    result => drop(result?),
+                    result => result?.value,
                 },
             }
             Ok(NONE)
