@@ -1,7 +1,7 @@
 # The targets that need etcd's front. The Makefile includes them, so run them from the root of the
 # repository.
 
-.PHONY: all shipped deb dist careless compare capacity conversion slow churn loads conformance machines
+.PHONY: all shipped deb dist careless compare compare-python capacity conversion slow churn loads conformance machines
 
 # How many plans `make careless` runs.
 SEEDS ?= 300
@@ -48,6 +48,13 @@ compare: shipped ## Compares throughput and failovers with etcd.
 	$(WITH_ETCD) $(SYSTEM_BENCH) gateway --etcd-kills 10 --rounds 8
 	$(WITH_ETCD) $(SYSTEM_BENCH) gateway --kv-etcd --etcd-kills 10 --rounds 8
 	python3 etcd/benches/plot.py docs/plots/leader-kill.jsonl
+
+# Compares the Python package with etcd's clients for Python, on three members of each. It downloads
+# etcd. `make compare-python OPTIONS=--help` lists the options.
+compare-python: shipped ## Compares the Python package with etcd's clients.
+	python/environment $(TARGET)/python-bench bench
+	$(TARGET)/python-bench/bin/pip install --quiet ./python
+	$(WITH_ETCD) $(TARGET)/python-bench/bin/python python/benchmark.py --programs $(TARGET)/dist $(OPTIONS)
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
 # downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
