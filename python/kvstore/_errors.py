@@ -1,4 +1,4 @@
-"""The exceptions, which the native module raises through `create`."""
+"""The exceptions. The native module creates them too, so none may define `__init__`."""
 
 from typing import Any
 
@@ -58,7 +58,7 @@ class Compacted(Error):
     """The history no longer has that revision. Read the keys again, or use a mirror."""
 
 
-_BY_CODE: dict[str, type[Error]] = {
+BY_CODE: dict[str, type[Error]] = {
     "outcome_unknown": OutcomeUnknown,
     "results_lost": ResultsLost,
     "lock_lost": LockLost,
@@ -67,7 +67,7 @@ _BY_CODE: dict[str, type[Error]] = {
 }
 
 
-def create(code: str, message: str, is_transient: bool = False) -> Error:
-    error = _BY_CODE.get(code, Unavailable if is_transient else Error)(message)
+def create(code: str, message: str) -> Error:
+    error = BY_CODE.get(code, Error)(message)
     error.code = code
     return error

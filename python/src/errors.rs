@@ -26,14 +26,12 @@ impl Failure {
     }
 
     fn exception(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
-        let errors = py.import("kvstore._errors")?;
         let error = match self {
             Self::Client(error) => error,
             Self::Python(error) => return Err(error),
-            Self::Other(code, message) => return errors.call_method1("create", (code, message)),
+            Self::Other(code, message) => return create(py, code, message, false),
         };
-        let exception = errors
-            .call_method1("create", (error.code(), error.to_string(), error.is_transient()))?;
+        let exception = create(py, error.code(), error.to_string(), error.is_transient())?;
         match error {
             Error::Unknown { identity, update, .. } => {
                 let id = identity.map(|id| (id.client.to_string(), id.sequence.0));
@@ -48,6 +46,22 @@ impl Failure {
         }
         Ok(exception)
     }
+}
+
+/// Creates an exception without running bytecode. Bytecode can give up the GIL, and an exiting
+/// interpreter then ends a daemon thread by unwinding it, which crashes in Rust's frames.
+fn create<'py>(
+    py: Python<'py>,
+    code: &str,
+    message: String,
+    is_transient: bool,
+) -> PyResult<Bound<'py, PyAny>> {
+    let errors = py.import("kvstore._errors")?;
+    let default = errors.getattr(if is_transient { "Unavailable" } else { "Error" })?;
+    let class = errors.getattr("BY_CODE")?.call_method1("get", (code, default))?;
+    let exception = class.call1((message,))?;
+    exception.setattr("code", code)?;
+    Ok(exception)
 }
 
 impl From<Error> for Failure {

@@ -177,6 +177,33 @@ def test_exit_releases_locks_unless_another_thread_is_inside(
         assert node.client().leader("local") is None
 
 
+def test_exit_does_not_crash_while_calls_of_daemon_threads_fail(run: Run) -> None:
+    program = run("""
+        client, started = kvstore.Client(), threading.Barrier(5)
+        client.close()
+
+        def fail():
+            started.wait()
+            while True:
+                try:
+                    client.get("key")
+                except kvstore.Error:
+                    pass
+
+        class Pause:
+            # This lets the threads ask for the GIL after the interpreter has begun to end.
+            def __del__(self, sleep=time.sleep):
+                sleep(0.2)
+
+        for _ in range(4):
+            threading.Thread(target=fail, daemon=True).start()
+        started.wait()
+        time.sleep(0.1)
+        sys.pause = Pause()
+    """)
+    program.finish()
+
+
 def test_exit_does_not_wait_for_a_cluster_that_is_gone(run: Run, tmp_path: Path) -> None:
     program = run(f"""
         node = kvstore.Node("{tmp_path}")
