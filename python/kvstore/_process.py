@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from . import _native
 from ._errors import Error
 
-# How long an exit waits for the release of all locks, and then for the end of all nodes.
+# How long an exit waits for the release of all locks, for the end of all nodes, and for the log.
 EXIT_SECONDS = 2.0
 
 logger = logging.getLogger("kvstore")
@@ -31,7 +31,8 @@ held: weakref.WeakValueDictionary[int, Held] = weakref.WeakValueDictionary()
 nodes: dict[_native.Node, str] = {}
 # The host and the port of each node's listener. A child cannot ask the node itself.
 listeners: dict[_native.Node, tuple[str, int]] = {}
-_log: socket.socket | None = None
+# The socket at which records arrive, and the thread that reads it.
+_log: tuple[socket.socket, threading.Thread] | None = None
 
 
 def forward_logs() -> None:
@@ -40,17 +41,18 @@ def forward_logs() -> None:
     descriptor = _native.log_descriptor(logger.getEffectiveLevel())
     if _log is None:
         reader, writer = socket.socketpair(type=socket.SOCK_DGRAM)
-        _log = reader
+        thread = threading.Thread(target=_read_logs, args=(reader,), name="kv-log", daemon=True)
+        _log = reader, thread
         with writer:
             reader.setblocking(True)
             writer.setblocking(False)
             os.dup2(writer.fileno(), descriptor, inheritable=False)
-        threading.Thread(target=_read_logs, args=(reader,), name="kv-log", daemon=True).start()
+        thread.start()
 
 
-def _read_logs(reader: socket.socket, flags: int = 0) -> None:
+def _read_logs(reader: socket.socket) -> None:
     with contextlib.suppress(OSError):
-        while record := reader.recv(65536, flags):
+        while record := reader.recv(65536):
             level, _, message = record.decode(errors="replace").partition(" ")
             logger.log(int(level), "%s", message)
 
@@ -70,7 +72,11 @@ def _exit() -> None:
     _finish(calls)
     _finish([node.close() for node in list(nodes)])
     if _log is not None:
-        _read_logs(_log, socket.MSG_DONTWAIT)
+        # The thread passes on the last records, and ends. The interpreter would abort if it had
+        # to stop the thread in the middle of a write to stderr.
+        reader, thread = _log
+        reader.shutdown(socket.SHUT_RD)
+        thread.join(EXIT_SECONDS)
 
 
 def _finish(calls: list[_native.Call[None]]) -> None:
@@ -83,7 +89,7 @@ def _finish(calls: list[_native.Call[None]]) -> None:
 def _enter_child() -> None:
     global _log
     if _log is not None:
-        _log.close()
+        _log[0].close()
         _log = None
     held.clear()
     if nodes:

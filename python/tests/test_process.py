@@ -204,6 +204,17 @@ def test_exit_does_not_crash_while_calls_of_daemon_threads_fail(run: Run) -> Non
     program.finish()
 
 
+def test_exit_ends_the_thread_that_logs(run: Run, tmp_path: Path) -> None:
+    program = run(f"""
+        import atexit
+        node = kvstore.Node("{tmp_path}")
+        kvstore._process.EXIT_SECONDS = {PATIENCE}
+        atexit._run_exitfuncs()
+        print(threading.active_count())
+    """)
+    assert program.finish() == "1"
+
+
 def test_exit_does_not_wait_for_a_cluster_that_is_gone(run: Run, tmp_path: Path) -> None:
     program = run(f"""
         node = kvstore.Node("{tmp_path}")
