@@ -20,7 +20,7 @@ from ._handles import (
     Stream,
     Watch,
 )
-from ._native import Call, Changes, Items, KeyValue, Txn, TxnResult
+from ._native import Call, Changes, Items, KeyValue, Question, Txn, TxnResult
 
 DEFAULT_TTL = 10
 
@@ -40,6 +40,34 @@ def login(user: str | None, password: Data | None) -> tuple[str, Data] | None:
     if user is None or password is None:
         raise create("invalid", "a user needs a name and a password: give both, or NAME:PASSWORD")
     return user, password
+
+
+class _Change:
+    """Calls the function of an `update`, which must not run inside a native call."""
+
+    def __init__(self, change: Callable[[bytes | None], Data | None]) -> None:
+        self._change = change
+        self._failure: Exception | None = None
+
+    def answer(self, question: Question) -> Call[Question | bytes | None]:
+        self._failure = None
+        try:
+            return question.answer(self._change(question.old))
+        except Exception as failure:  # noqa: BLE001
+            # The client asks again if the value was out of date, so this may not be the result.
+            self._failure = failure
+            return question.answer(None)
+        finally:
+            question.cancel()
+
+    def result(self, stored: bytes | None) -> bytes | None:
+        try:
+            if self._failure is not None:
+                raise self._failure
+            return stored
+        finally:
+            # Its traceback refers to this object, and that cycle would keep the caller's locks.
+            self._failure = None
 
 
 class _Client(Closable):
@@ -142,17 +170,6 @@ class _Client(Closable):
         return self._native.add(key, amount, ttl)
 
     @operation
-    def update(
-        self, key: Data, change: Callable[[bytes | None], Data | None]
-    ) -> Call[bytes | None]:
-        """Replace the value of `key` by the result of `change`, and lose no concurrent write.
-
-        `change` gets None for a missing key. If it returns None or raises, nothing is stored. It
-        may run several times, and only its last result is stored and returned.
-        """
-        return self._native.update(key, change)
-
-    @operation
     def txn(self, txn: Txn) -> Call[TxnResult]:
         """Run a transaction."""
         return self._native.txn(txn)
@@ -230,6 +247,17 @@ class Client(_Client, Blocking):
         """
         return Stream(self._native.scan(start, end, revision, limit, keys_only, descending))
 
+    def update(self, key: Data, change: Callable[[bytes | None], Data | None]) -> bytes | None:
+        """Replace the value of `key` by the result of `change`, and lose no concurrent write.
+
+        `change` gets None for a missing key. If it returns None or raises, nothing is stored. It
+        may run several times, and only its last result is stored and returned.
+        """
+        function, call = _Change(change), self._native.update(key)
+        while isinstance(step := call.wait(), Question):
+            call = function.answer(step)
+        return function.result(step)
+
     def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> Lock | None:
         """Take a lock if it is free, and return None if it is held."""
         lock = self._native.try_lock(name, ttl).wait()
@@ -254,6 +282,15 @@ class AsyncClient(_Client, Async):
     ) -> AsyncStream[KeyValue]:
         """Do the same as `Client.scan`, for `async for`."""
         return AsyncStream(self._native.scan(start, end, revision, limit, keys_only, descending))
+
+    async def update(
+        self, key: Data, change: Callable[[bytes | None], Data | None]
+    ) -> bytes | None:
+        """Do the same as `Client.update`. `change` is a plain function."""
+        function, call = _Change(change), self._native.update(key)
+        while isinstance(step := await run(call), Question):
+            call = function.answer(step)
+        return function.result(step)
 
     async def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> AsyncLock | None:
         """Take a lock if it is free, and return None if it is held."""

@@ -1,4 +1,4 @@
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from types import GenericAlias
 from typing import Generic, Literal, Self, TypeAlias, TypeVar, final
 
@@ -18,6 +18,7 @@ __all__ = [
     "Mirror",
     "Node",
     "Op",
+    "Question",
     "Snapshot",
     "Txn",
     "TxnResult",
@@ -175,6 +176,13 @@ class Mirror:
     def close(self) -> Call[None]: ...
 
 @final
+class Question:
+    @property
+    def old(self) -> bytes | None: ...
+    def answer(self, new: Data | None) -> Call[Question | bytes | None]: ...
+    def cancel(self) -> None: ...
+
+@final
 class Client:
     def __new__(
         cls, endpoints: str, login: _Login, ca: Path | None, cert: Path | None, key: Path | None
@@ -191,9 +199,7 @@ class Client:
     def delete_prefix(self, prefix: Data) -> Call[int]: ...
     def cas(self, key: Data, expected: Data | None, new: Data) -> Call[bool]: ...
     def add(self, key: Data, amount: int, ttl: Duration | None) -> Call[int]: ...
-    def update(
-        self, key: Data, change: Callable[[bytes | None], Data | None]
-    ) -> Call[bytes | None]: ...
+    def update(self, key: Data) -> Call[Question | bytes | None]: ...
     def txn(self, txn: Txn) -> Call[TxnResult]: ...
     def scan(
         self,

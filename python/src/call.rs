@@ -81,7 +81,7 @@ impl Call {
     /// Blocks without the GIL until the call ends. After `limit` or a signal, cancels it.
     #[pyo3(signature = (limit=None))]
     fn wait(&self, py: Python<'_>, limit: Option<Seconds>) -> PyResult<Py<PyAny>> {
-        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let waker = thread_waker();
         let end = limit.and_then(|limit| Instant::now().checked_add(limit.0));
         loop {
             if let Some(value) = self.step(&waker)? {
@@ -106,6 +106,11 @@ impl Call {
     fn cancel(&self) {
         drop(self.0.take());
     }
+}
+
+/// Returns a waker that unparks the current thread.
+pub(crate) fn thread_waker() -> Waker {
+    Waker::from(Arc::new(Unpark(thread::current())))
 }
 
 struct Unpark(Thread);

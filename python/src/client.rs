@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use kvstore::client::{
-    AsyncClient, Bytes, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
-    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, Update,
-    WatchOptions, WriteId,
+    AsyncClient, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
+    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, WatchOptions,
+    WriteId,
 };
 use kvstore_protocol::address;
 use pyo3::prelude::*;
@@ -14,6 +14,7 @@ use crate::call::Call;
 use crate::errors::{Failure, Result};
 use crate::handles::{Items, Lease, Lock, Mirror, Source};
 use crate::owned::Owned;
+use crate::update;
 use crate::values::{Data, KeyValue, Seconds, Txn, TxnResult};
 
 /// A user's name and password.
@@ -144,16 +145,8 @@ impl Client {
         })
     }
 
-    fn update(&self, key: Data, change: Py<PyAny>) -> Result<Call> {
-        let change = move |old: Option<&[u8]>| -> Result<Update<Data>> {
-            let old = old.map(|old| Data(Bytes::copy_from_slice(old)));
-            let new: Option<Data> = Python::attach(|py| change.call1(py, (old,))?.extract(py))?;
-            Ok(new.map_or(Update::Keep, Update::Put))
-        };
-        self.call(|client| async move {
-            let update = client.try_update(key, change).await?.value;
-            Ok(if let Update::Put(new) = update { Some(new) } else { None })
-        })
+    fn update(&self, key: Data) -> Result<Call> {
+        Ok(update::begin(self.0.get()?, key))
     }
 
     fn txn(&self, txn: Txn) -> Result<Call> {

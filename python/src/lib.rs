@@ -15,6 +15,7 @@ mod handles;
 mod logging;
 mod node;
 mod owned;
+mod update;
 mod values;
 
 #[pyo3::pymodule(gil_used = true)]
@@ -26,6 +27,7 @@ mod _native {
         handles::{Items, Lease, Lock, Mirror},
         logging::log_descriptor,
         node::{Cluster, Node},
+        update::Question,
         values::{Changes, Compare, Event, KeyValue, Op, Snapshot, Txn, TxnResult},
     };
 }

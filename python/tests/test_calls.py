@@ -132,6 +132,10 @@ def test_asyncio(servers: Servers, key: str) -> None:
             async with client.lock(key) as lock:
                 assert not assert_type(lock, kvstore.AsyncLock).is_lost
                 assert await client.try_lock(key) is None
+            await asyncio.gather(
+                *(client.update(key, lambda old: b"1" + (old or b"")) for _ in "abc")
+            )
+            assert await client.get(key) == b"111200"
             mirror = await client.mirror(key)
             assert (await mirror.wait_for_revision(await client.put(key, "x")))[key] == b"x"
 

@@ -53,6 +53,29 @@ def test_exception_in_an_update_changes_nothing(client: Client, key: str) -> Non
     assert client.update(key, lambda old: "next") == b"next"
 
 
+def test_interrupted_or_cancelled_update_gives_up_its_turn(servers: Servers, key: str) -> None:
+    class Interrupt(BaseException):
+        pass
+
+    def interrupt(old: bytes | None) -> str:
+        raise Interrupt
+
+    async def main() -> None:
+        client = kvstore.AsyncClient(servers.endpoints)
+        with pytest.raises(Interrupt) as raised:
+            await client.update(key, interrupt)
+        with pytest.raises(TypeError, match="str or bytes, not int"):
+            await client.update(key, lambda old: 1)  # type: ignore[arg-type, return-value]
+        task = asyncio.create_task(client.update(key, lambda old: None))
+        await asyncio.sleep(0)
+        task.cancel()
+        assert await client.update(key, lambda old: old or "first") == b"first"
+        # The traceback has kept the interrupted call's frames alive until now.
+        assert raised.tb
+
+    asyncio.run(main())
+
+
 def test_leaving_an_async_block_reports_a_loss(servers: Servers, key: str) -> None:
     async def main() -> None:
         client = kvstore.AsyncClient(servers.endpoints)

@@ -204,6 +204,32 @@ def test_exit_does_not_crash_while_calls_of_daemon_threads_fail(run: Run) -> Non
     program.finish()
 
 
+@pytest.mark.parametrize(
+    "call", ["kvstore.Client().update(*args)", "asyncio.run(kvstore.AsyncClient().update(*args))"]
+)
+def test_exit_does_not_crash_inside_an_update_function(run: Run, key: str, call: str) -> None:
+    program = run(f"""
+        import json
+        is_inside = threading.Event()
+
+        def change(old):
+            is_inside.set()
+            while True:
+                time.sleep(0.001)
+
+        class Pause:
+            # This lets the thread ask for the GIL after the interpreter has begun to end.
+            def __del__(self, sleep=time.sleep):
+                sleep(0.2)
+
+        args = "{key}", change
+        threading.Thread(target=lambda: {call}, daemon=True).start()
+        is_inside.wait()
+        json.pause = Pause()
+    """)
+    program.finish()
+
+
 def test_exit_ends_the_thread_that_logs(run: Run, tmp_path: Path) -> None:
     program = run(f"""
         import atexit
