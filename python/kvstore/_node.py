@@ -1,6 +1,7 @@
 """A node that runs inside this process."""
 
 import os
+import socket
 from collections.abc import Mapping
 
 from . import _native as native
@@ -47,16 +48,17 @@ class Node(Blocking):
             directory, cluster, listen, join, tls, root_password_file, insecure
         ).wait()
         host, _, port = node.bound_address().rpartition(":")
-        _process.listeners[node] = host.strip("[]"), int(port)
-        _process.nodes[node] = os.path.abspath(directory)
+        listener = _process.Port(socket.SOCK_STREAM, host.strip("[]"), int(port))
+        _process.occupied[node] = _process.Resources([os.path.abspath(directory)], {listener})
+        _process.nodes.add(node)
 
     def close(self) -> None:
         """Stop the node, and release its port and its directory. A second call does nothing."""
         try:
             super().close()
         finally:
-            _process.nodes.pop(self._native, None)
-            _process.listeners.pop(self._native, None)
+            _process.nodes.discard(self._native)
+            _process.occupied.pop(self._native, None)
 
     @property
     def address(self) -> str:

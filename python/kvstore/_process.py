@@ -5,13 +5,13 @@ import contextlib
 import logging
 import os
 import socket
-import stat
 import threading
 import time
 import weakref
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from . import _native
+from ._calls import Path
 from ._errors import Error
 
 # How long an exit waits for the release of all locks, for the end of all nodes, and for the log.
@@ -25,12 +25,23 @@ class Held(Protocol):
     _inside: threading.Thread | None
 
 
+class Port(NamedTuple):
+    type: socket.SocketKind
+    host: str
+    number: int
+
+
+class Resources(NamedTuple):
+    directories: list[Path]
+    ports: set[Port]
+
+
 # Unlike a WeakSet, this can be listed while other threads add to it.
 held: weakref.WeakValueDictionary[int, Held] = weakref.WeakValueDictionary()
-# The running nodes, each with the path of its directory.
-nodes: dict[_native.Node, str] = {}
-# The host and the port of each node's listener. A child cannot ask the node itself.
-listeners: dict[_native.Node, tuple[str, int]] = {}
+# The running nodes.
+nodes: set[_native.Node] = set()
+# What each node and each test cluster occupies. A child cannot ask them.
+occupied: dict[object, Resources] = {}
 # The socket at which records arrive, and the thread that reads it.
 _log: tuple[socket.socket, threading.Thread] | None = None
 
@@ -92,49 +103,54 @@ def _enter_child() -> None:
         _log[0].close()
         _log = None
     held.clear()
-    if nodes:
-        _release_descriptors_of_nodes()
     nodes.clear()
-    listeners.clear()
+    if occupied:
+        _release_descriptors()
+    occupied.clear()
 
 
-def _release_descriptors_of_nodes() -> None:
-    """Close a child's copies of the nodes' files and ports, which would block their restart."""
-    files = set()
-    for directory in nodes.values():
+def _release_descriptors() -> None:
+    """Close a child's copies of the nodes' locks and ports, which would block their restart."""
+    locks = set()
+    for directory in [path for it in occupied.values() for path in it.directories]:
+        # A node locks these two. Other files in its directory can be the application's.
+        for name in ".", "lock":
+            with contextlib.suppress(OSError):
+                status = os.stat(os.path.join(directory, name))
+                locks.add((status.st_dev, status.st_ino))
+    ports = {port for it in occupied.values() for port in it.ports}
+    found = [
+        descriptor
+        for descriptor, port in open_ports().items()
+        if any(port._replace(host=host) in ports for host in (port.host, "0.0.0.0", "::"))
+    ]
+    for descriptor in map(int, os.listdir("/dev/fd")):
         with contextlib.suppress(OSError):
-            for name in [".", *os.listdir(directory)]:
-                with contextlib.suppress(OSError):
-                    status = os.stat(os.path.join(directory, name))
-                    files.add((status.st_dev, status.st_ino))
-    # With a default timeout, wrapping a socket would make it non-blocking, also for the parent.
+            status = os.fstat(descriptor)
+            if (status.st_dev, status.st_ino) in locks:
+                found.append(descriptor)
+    with open(os.devnull, "rb") as null:
+        for descriptor in found:
+            # The number stays taken, in case an inherited object still refers to it.
+            os.dup2(null.fileno(), descriptor, inheritable=False)
+
+
+def open_ports() -> dict[int, Port]:
+    """Return the local port of each of this process's Internet sockets, by its descriptor."""
+    ports = {}
+    # With a default timeout, wrapping a socket would make it non-blocking, also for a parent.
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
-    descriptors = [int(name) for name in os.listdir("/dev/fd")]
-    with open(os.devnull, "rb") as null:
-        for descriptor in descriptors:
-            with contextlib.suppress(OSError):
-                status = os.fstat(descriptor)
-                is_socket = stat.S_ISSOCK(status.st_mode)
-                if (status.st_dev, status.st_ino) in files or (is_socket and _serves(descriptor)):
-                    # The number stays taken, in case an inherited object still refers to it.
-                    os.dup2(null.fileno(), descriptor, inheritable=False)
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with contextlib.suppress(OSError):
+            found = socket.socket(fileno=descriptor)
+            try:
+                if found.family in (socket.AF_INET, socket.AF_INET6):
+                    ports[descriptor] = Port(found.type, *found.getsockname()[:2])
+            finally:
+                found.detach()
     socket.setdefaulttimeout(timeout)
-
-
-def _serves(descriptor: int) -> bool:
-    """Return whether a socket is a node's listener, or a connection that it has accepted."""
-    found = socket.socket(fileno=descriptor)
-    try:
-        if found.family == socket.AF_UNIX or found.type != socket.SOCK_STREAM:
-            return False
-        host, port = found.getsockname()[:2]
-    finally:
-        found.detach()
-    return any(
-        port == node_port and host in (node_host, "0.0.0.0", "::")
-        for node_host, node_port in listeners.values()
-    )
+    return ports
 
 
 os.register_at_fork(after_in_child=_enter_child)

@@ -7,6 +7,8 @@ def test_write_survives_a_failover(kvstore_cluster):
     assert client.get("colour") == b"blue"
 """
 
+import socket
+import weakref
 from collections.abc import Iterator
 
 import pytest
@@ -26,7 +28,21 @@ class Cluster(Blocking):
 
     def __init__(self, size: int = 3) -> None:
         _process.forward_logs()
+        before = set(_process.open_ports().values())
         self._native = native.Cluster.start(size).wait()
+        new = set(_process.open_ports().values()) - before
+        # The cluster reserves each of its TCP ports by binding the UDP port with the same number.
+        kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
+        ports = {port for port in new if all(port._replace(type=kind) in new for kind in kinds)}
+        _process.occupied[id(self)] = _process.Resources(self._native.directories(), ports)
+        self._forget = weakref.finalize(self, _process.occupied.pop, id(self), None)
+
+    def close(self) -> None:
+        """Stop the nodes, and remove their data. A second call does nothing."""
+        try:
+            super().close()
+        finally:
+            self._forget()
 
     @property
     def endpoints(self) -> str:

@@ -109,6 +109,11 @@ impl Cluster {
         Ok(self.0.get()?.0.options().endpoints.join(","))
     }
 
+    fn directories(&self) -> Result<Vec<PathBuf>> {
+        let (_, cluster) = &*self.0.get()?;
+        Ok(cluster.node_ids().into_iter().map(|id| cluster.directory(id)).collect())
+    }
+
     fn leader(&self) -> Result<Call> {
         let shared = self.0.get()?;
         Ok(Call::on_thread(move || Ok(shared.1.leader().0)))

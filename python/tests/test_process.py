@@ -142,6 +142,50 @@ def test_surviving_child_does_not_block_a_restart(run: Run, tmp_path: Path, endi
     os.kill(child, signal.SIGKILL)
 
 
+def test_child_keeps_its_own_file_in_the_directory_of_a_node(run: Run, tmp_path: Path) -> None:
+    program = run(f"""
+        node = kvstore.Node("{tmp_path}")
+        own = os.open("{tmp_path}/own.log", os.O_WRONLY | os.O_CREAT)
+        if os.fork() == 0:
+            os.write(own, b"child")
+            os._exit(0)
+        assert os.wait()[1] == 0
+    """)
+    program.finish()
+    assert (tmp_path / "own.log").read_text() == "child"
+
+
+def test_child_keeps_no_port_or_lock_of_a_test_cluster(run: Run) -> None:
+    program = run("""
+        import contextlib, socket
+        from kvstore.testing import Cluster
+
+        def count():
+            locks = ports = 0
+            for name in os.listdir("/dev/fd"):
+                with contextlib.suppress(OSError):
+                    path = os.readlink(f"/dev/fd/{name}")
+                    locks += path.endswith(("/node-1", "/node-1/lock"))
+                    if not path.startswith("socket:"):
+                        continue
+                    with socket.socket(fileno=os.dup(int(name))) as found:
+                        listens = found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+                        is_reservation = found.type == socket.SOCK_DGRAM
+                        ports += found.family == socket.AF_INET and (listens or is_reservation)
+            return locks, ports
+
+        own = socket.create_server(("127.0.0.1", 0))
+        with Cluster(1) as cluster:
+            if os.fork() == 0:
+                print(*count())
+                os._exit(0)
+            os.wait()
+            assert min(count()) > 1
+            cluster.client().put("colour", "blue")
+    """)
+    assert program.finish() == "0 1"
+
+
 def test_exit_releases_locks_unless_another_thread_is_inside(
     run: Run, client: Client, key: str, tmp_path: Path
 ) -> None:
