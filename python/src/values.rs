@@ -176,6 +176,11 @@ impl Snapshot {
         self.0.get(key).map(|pair| Data(pair.value.clone()))
     }
 
+    /// Return all keys in order.
+    fn keys(&self) -> Vec<Data> {
+        self.0.pairs().map(|pair| Data(pair.key.clone())).collect()
+    }
+
     /// Return all keys in order, with their values and revisions.
     fn pairs(&self) -> Vec<KeyValue> {
         pairs(self.0.pairs().cloned().collect())
@@ -194,7 +199,7 @@ impl Snapshot {
     }
 
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyIterator>> {
-        PyList::new(py, self.0.pairs().map(|pair| Data(pair.key.clone())))?.try_iter()
+        PyList::new(py, self.keys())?.try_iter()
     }
 }
 

@@ -92,6 +92,7 @@ def test_mirror(client: Client, key: str) -> None:
         before = mirror.snapshot()
         after = mirror.wait_for_revision(client.put(key, "1"))
         assert (len(before), list(after), after[key]) == (0, [key.encode()], b"1")
+        assert dict(after) == {key.encode(): b"1"}
         assert mirror.wait_for_change(before, PATIENCE)
         assert mirror.wait_for_change(after, 0) is None
 
