@@ -2,11 +2,12 @@
 
 use std::future::poll_fn;
 use std::mem;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use kvstore::client::{
     AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, Error,
     Revision, StoreError,
@@ -18,9 +19,52 @@ use crate::errors::{Failure, Result};
 use crate::owned::Owned;
 use crate::values::{Changes, Compare, Data, KeyValue, Seconds, Snapshot, or_forever, pairs};
 
+/// A value that callers wait on. Closing it ends their waits, so that none of them keeps it alive.
+struct Awaited<T>(Owned<(Arc<T>, Vec<oneshot::Sender<()>>)>);
+
+impl<T> Awaited<T> {
+    fn new(value: T) -> Self {
+        Self(Owned::new((Arc::new(value), Vec::new())))
+    }
+
+    fn get(&self) -> Result<Option<Arc<T>>> {
+        Ok(self.0.lock()?.as_ref().map(|(value, _)| Arc::clone(value)))
+    }
+
+    fn close(&self) -> Result<Option<Arc<T>>> {
+        Ok(self.0.take()?.map(|(value, _)| value))
+    }
+
+    /// Returns a call that runs `wait`, or that ends with `closed` once the value is closed.
+    fn wait<R: for<'py> IntoPyObject<'py> + Send + 'static, F>(
+        &self,
+        closed: Result<R>,
+        wait: impl FnOnce(Arc<T>) -> F,
+    ) -> Result<Call>
+    where
+        F: Future<Output = Result<R>> + Send + 'static,
+    {
+        let (sender, mut closing) = oneshot::channel();
+        let wait = self.0.lock()?.as_mut().map(|(value, waiters)| {
+            waiters.retain(|waiter| !waiter.is_canceled());
+            waiters.push(sender);
+            wait(Arc::clone(value))
+        });
+        Ok(Call::new(async move {
+            let Some(wait) = wait else { return closed };
+            let mut wait = pin!(wait);
+            let first = poll_fn(|context| match Pin::new(&mut closing).poll(context) {
+                Poll::Ready(_) => Poll::Ready(None),
+                Poll::Pending => wait.as_mut().poll(context).map(Some),
+            });
+            first.await.unwrap_or(closed)
+        }))
+    }
+}
+
 #[pyclass(frozen, module = "kvstore._native")]
 pub(crate) struct Lock {
-    held: Owned<(Arc<AsyncLock>, AsyncClient)>,
+    held: Awaited<(AsyncLock, AsyncClient)>,
     #[pyo3(get)]
     token: u64,
     #[pyo3(get)]
@@ -38,44 +82,37 @@ impl Lock {
             key: Data(lock.key().clone()),
             lease: lock.lease().0,
             condition: Compare(lock.held_condition()),
-            held: Owned::new((Arc::new(lock), client)),
+            held: Awaited::new((lock, client)),
         }
-    }
-
-    fn get(&self) -> Result<Option<Arc<AsyncLock>>> {
-        Ok(self.held.lock()?.as_ref().map(|(lock, _)| Arc::clone(lock)))
     }
 }
 
 #[pymethods]
 impl Lock {
     fn is_lost(&self) -> Result<bool> {
-        Ok(self.get()?.is_none_or(|lock| lock.is_lost()))
+        Ok(self.held.get()?.is_none_or(|held| held.0.is_lost()))
     }
 
     fn wait_lost(&self, timeout: Option<Seconds>) -> Result<Call> {
-        let lock = self.get()?;
-        Ok(Call::new(async move {
-            let Some(lock) = lock else { return Ok(true) };
-            Ok(lock.wait_lost(or_forever(timeout)).await)
-        }))
+        self.held
+            .wait(Ok(true), |held| async move { Ok(held.0.wait_lost(or_forever(timeout)).await) })
     }
 
     /// Keeps the destructor from releasing the lock.
     fn leak(&self) -> Result<()> {
-        self.get().map(mem::forget)
+        self.held.get().map(mem::forget)
     }
 
     fn close(&self) -> Result<Call> {
-        let Some((lock, client)) = self.held.take()? else { return Ok(Call::done()) };
+        let Some(held) = self.held.close()? else { return Ok(Call::done()) };
         Ok(Call::new(async move {
-            if let Some(loss) = lock.loss() {
+            if let Some(loss) = held.0.loss() {
                 return Err(Failure::Other("lock_lost", format!("lock lost: {loss}")));
             }
-            match Arc::try_unwrap(lock) {
-                Ok(lock) => lock.release().await?,
-                // Another caller is in `wait_lost`, which the revocation ends.
-                Err(lock) => match client.revoke_lease(lock.lease()).await {
+            match Arc::try_unwrap(held) {
+                Ok((lock, _)) => lock.release().await?,
+                // Another caller has not left `wait_lost` yet.
+                Err(held) => match held.1.revoke_lease(held.0.lease()).await {
                     Err(Error::Store(StoreError::LeaseNotFound(_))) => Err(Error::LockLost)?,
                     result => result?.value,
                 },
@@ -87,43 +124,36 @@ impl Lock {
 
 #[pyclass(frozen, module = "kvstore._native")]
 pub(crate) struct Lease {
-    held: Owned<(Arc<AsyncLease>, AsyncClient)>,
+    held: Awaited<(AsyncLease, AsyncClient)>,
     #[pyo3(get)]
     id: i64,
 }
 
 impl Lease {
     pub(crate) fn new(lease: AsyncLease, client: AsyncClient) -> Self {
-        Self { id: lease.id().0, held: Owned::new((Arc::new(lease), client)) }
-    }
-
-    fn get(&self) -> Result<Option<Arc<AsyncLease>>> {
-        Ok(self.held.lock()?.as_ref().map(|(lease, _)| Arc::clone(lease)))
+        Self { id: lease.id().0, held: Awaited::new((lease, client)) }
     }
 }
 
 #[pymethods]
 impl Lease {
     fn wait_lost(&self, timeout: Option<Seconds>) -> Result<Call> {
-        let lease = self.get()?;
-        Ok(Call::new(async move {
-            let Some(lease) = lease else { return Ok(true) };
-            Ok(lease.wait_lost(or_forever(timeout)).await)
-        }))
+        self.held
+            .wait(Ok(true), |held| async move { Ok(held.0.wait_lost(or_forever(timeout)).await) })
     }
 
     /// Keeps the destructor from revoking the lease.
     fn leak(&self) -> Result<()> {
-        self.get().map(mem::forget)
+        self.held.get().map(mem::forget)
     }
 
     fn close(&self) -> Result<Call> {
-        let Some((lease, client)) = self.held.take()? else { return Ok(Call::done()) };
+        let Some(held) = self.held.close()? else { return Ok(Call::done()) };
         Ok(Call::new(async move {
-            match Arc::try_unwrap(lease) {
-                Ok(lease) => lease.revoke().await?,
-                // Another caller is in `wait_lost`, which ends at the next renewal.
-                Err(lease) => client.revoke_lease(lease.id()).await?.value,
+            match Arc::try_unwrap(held) {
+                Ok((lease, _)) => lease.revoke().await?,
+                // Another caller has not left `wait_lost` yet.
+                Err(held) => held.1.revoke_lease(held.0.id()).await?.value,
             }
             Ok(NONE)
         }))
@@ -131,38 +161,43 @@ impl Lease {
 }
 
 #[pyclass(frozen, module = "kvstore._native")]
-pub(crate) struct Mirror(Owned<Arc<AsyncMirror>>);
+pub(crate) struct Mirror(Awaited<AsyncMirror>);
 
 impl Mirror {
     pub(crate) fn new(mirror: AsyncMirror) -> Self {
-        Self(Owned::new(Arc::new(mirror)))
+        Self(Awaited::new(mirror))
+    }
+
+    fn get(&self) -> Result<Arc<AsyncMirror>> {
+        self.0.get()?.ok_or_else(Failure::closed)
     }
 }
 
 #[pymethods]
 impl Mirror {
     fn snapshot(&self) -> Result<Snapshot> {
-        Ok(Snapshot(self.0.get()?.snapshot()?))
+        Ok(Snapshot(self.get()?.snapshot()?))
     }
 
     fn is_connected(&self) -> Result<bool> {
-        Ok(self.0.get()?.is_connected())
+        Ok(self.get()?.is_connected())
     }
 
     fn wait_for_revision(&self, revision: u64) -> Result<Call> {
-        let (mirror, revision) = (self.0.get()?, Revision(revision));
-        Ok(Call::new(async move { Ok(Snapshot(mirror.wait_for_revision(revision).await?)) }))
+        self.0.wait(Err(Failure::closed()), |mirror| async move {
+            Ok(Snapshot(mirror.wait_for_revision(Revision(revision)).await?))
+        })
     }
 
     fn wait_for_change(&self, seen: &Snapshot, timeout: Option<Seconds>) -> Result<Call> {
-        let (mirror, seen) = (self.0.get()?, seen.0.clone());
-        Ok(Call::new(async move {
+        let seen = seen.0.clone();
+        self.0.wait(Err(Failure::closed()), |mirror| async move {
             Ok(mirror.wait_for_change(&seen, or_forever(timeout)).await?.map(Snapshot))
-        }))
+        })
     }
 
     fn close(&self) -> Result<Call> {
-        self.0.take().map(|_| Call::done())
+        self.0.close().map(|_| Call::done())
     }
 }
 

@@ -139,3 +139,38 @@ def test_release_ends_a_wait_for_the_loss(servers: Servers, key: str) -> None:
         assert await lost
 
     asyncio.run(asyncio.wait_for(main(), PATIENCE))
+
+
+def test_close_ends_a_wait_for_a_mirror(servers: Servers, key: str) -> None:
+    async def main() -> None:
+        async with kvstore.AsyncClient(servers.endpoints).mirror(key) as mirror:
+            waiter = asyncio.create_task(mirror.wait_for_change(mirror.snapshot()))
+            await asyncio.sleep(0)
+        with pytest.raises(kvstore.Error, match="closed"):
+            await waiter
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+
+
+@pytest.mark.parametrize("kind", ["lock", "lease"])
+def test_waiter_keeps_nothing_after_a_cancelled_close(
+    servers: Servers, key: str, kind: str
+) -> None:
+    async def main() -> None:
+        client = kvstore.AsyncClient(servers.endpoints)
+        held: kvstore.AsyncLock | kvstore.AsyncLease
+        if kind == "lock":
+            held = await client.lock(f"{key}-lock", ttl=3600)
+            await client.put(key, "", lease=held.lease)
+        else:
+            held = await client.lease(3600)
+            await client.put(key, "", lease=held.id)
+        watch = await client.watch(key)
+        lost = asyncio.create_task(held.wait_lost())
+        await asyncio.sleep(0)
+        # A cancelled task would already have sent the revocation.
+        held._close().cancel()
+        assert await lost
+        assert (await anext(watch)).events[0].value is None
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
