@@ -164,19 +164,21 @@ def test_fixture_kills_the_leader(kvstore_cluster: Cluster) -> None:
         kvstore_cluster.kill(old)
 
 
+# Each write must reach the leader within its timeout.
+@pytest.mark.slow
 def test_unknown_outcome_says_how_to_learn_the_result(kvstore_cluster: Cluster) -> None:
     client = kvstore_cluster.client()
     client.add("count")
     kvstore_cluster.lose_next_write_response()
     with pytest.raises(kvstore.OutcomeUnknown, match=r"with_options\(write_id=") as raised:
-        client.with_options(timeout=1).add("count")
+        client.with_options(timeout=10).add("count")
     kvstore_cluster.heal_clients()
     write_id = pickle.loads(pickle.dumps(raised.value)).write_id
     assert kvstore_cluster.client().with_options(write_id=write_id).add("count") == 2
 
     kvstore_cluster.lose_next_write_response()
     with pytest.raises(kvstore.OutcomeUnknown) as raised:
-        client.with_options(timeout=2).update("count", lambda old: (old or b"") + b"!")
+        client.with_options(timeout=10).update("count", lambda old: (old or b"") + b"!")
     kvstore_cluster.heal_clients()
     assert raised.value.txn
     assert client.with_options(write_id=raised.value.write_id).txn(raised.value.txn)

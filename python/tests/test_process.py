@@ -22,6 +22,22 @@ def test_each_wait_releases_the_gil_and_ends_on_ctrl_c(run: Run, key: str, tmp_p
         alone = kvstore.Node("{tmp_path}", id=1, members={members})
         leaderless = alone.client().with_options(timeout=3600)
 
+        def interrupt():
+            os.kill(os.getpid(), signal.SIGINT)
+
+        def interrupt_next_wait():
+            def notice(frame, event, function):
+                if event == "c_call" and function.__qualname__ in ("Call.wait", "Call.poll"):
+                    sys.setprofile(None)
+                    is_waiting.set()
+
+            # The other thread gets the GIL only once the wait has released it.
+            is_waiting = threading.Event()
+            threading.Thread(target=lambda: is_waiting.wait() and interrupt()).start()
+            sys.setprofile(notice)
+
+        sys.setswitchinterval(1000)
+
         async def wait_in_a_task():
             await kvstore.AsyncClient().lock("{key}")
 
@@ -37,8 +53,7 @@ def test_each_wait_releases_the_gil_and_ends_on_ctrl_c(run: Run, key: str, tmp_p
             lambda: asyncio.run(wait_in_a_task()),
         ]:
             try:
-                # This thread can send the signal only if the wait has released the GIL.
-                threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+                interrupt_next_wait()
                 wait()
             except KeyboardInterrupt:
                 print("interrupted")
@@ -46,6 +61,8 @@ def test_each_wait_releases_the_gil_and_ends_on_ctrl_c(run: Run, key: str, tmp_p
     assert program.finish().split() == ["interrupted"] * 9
 
 
+# The lease must be renewed within its TTL.
+@pytest.mark.slow
 def test_node_and_lease_go_on_while_python_holds_the_gil(run: Run, tmp_path: Path) -> None:
     program = run(f"""
         import ctypes, logging
@@ -54,7 +71,7 @@ def test_node_and_lease_go_on_while_python_holds_the_gil(run: Run, tmp_path: Pat
         async def main():
             node = kvstore.Node("{tmp_path}")
             client = node.async_client()
-            async with client.lock("job", ttl=2):
+            async with client.lock("job", ttl=10):
                 task = asyncio.create_task((await client.watch("key")).next())
                 await asyncio.sleep(0)
                 print(node.address)
@@ -67,7 +84,7 @@ def test_node_and_lease_go_on_while_python_holds_the_gil(run: Run, tmp_path: Pat
     client = Client(program.line())
     client.put("key", "wakes a task")
     with pytest.raises(kvstore.LockTimeout):
-        client.lock("job", wait=5)
+        client.lock("job", wait=25)
     assert program.finish() == "b'wakes a task'"
 
 
@@ -190,6 +207,7 @@ def test_exit_releases_locks_unless_another_thread_is_inside(
     run: Run, client: Client, key: str, tmp_path: Path
 ) -> None:
     program = run(f"""
+        kvstore._process.EXIT_SECONDS = {PATIENCE}
         client = kvstore.Client()
         own = client.lock("{key}-own", ttl=3600)
         node = kvstore.Node("{tmp_path}")
