@@ -130,8 +130,11 @@ class Machine:
         self.name, self.address = f"machine-{number}", f"10.0.0.{number}"
         self.disk = lab.directory / self.name
 
-    def power_on(self):
-        """Boots the machine from its disk, and waits until systemd has started its units."""
+    def power_on(self, has_cluster=True):
+        """Boots the machine from its disk, and waits until systemd has started its units.
+
+        A node's unit is not ready until it serves, so without a cluster this waits only until the unit has begun to start.
+        """
         name = self.name
         # The other machines keep the MAC address in their ARP caches across this machine's reboots.
         shell(f"""
@@ -153,8 +156,8 @@ class Machine:
             return int(shell(f"pgrep --parent {self.process.pid} --exact systemd"))
 
         self.pid = wait_until(f"systemd on {name}", systemd)
-        state = "systemctl is-system-running --wait || true"
-        wait_until(f"{name} to boot", lambda: self.run(state).strip() in ("running", "degraded"))
+        state = "systemctl is-system-running --wait" if has_cluster else "systemctl is-active kvstore"
+        wait_until(f"{name} to boot", lambda: self.run(f"{state} || true").strip() in ("running", "degraded", "activating"))
 
     def power_off(self):
         """Cuts the power. The link fails first, so that no other machine sees a connection close."""
@@ -162,12 +165,12 @@ class Machine:
         os.kill(self.pid, signal.SIGKILL)
         self._release()
 
-    def reboot(self):
+    def reboot(self, has_cluster=True):
         """Shuts the machine down in an orderly way, and boots it again."""
         # For systemd, this signal means the same as `systemctl reboot`.
         os.kill(self.pid, signal.SIGRTMIN + 5)
         self._release()
-        self.power_on()
+        self.power_on(has_cluster)
 
     def replace(self):
         """Boots a new machine with an empty disk in place of this one."""

@@ -74,7 +74,7 @@ def start_cluster(lab):
     first.run("systemctl kill --signal KILL kvstore")
     second.run("sync")
     second.power_off()
-    second.power_on()
+    second.power_on(has_cluster=False)
     third.run(f"N=3\n{start}")
     wait_for_log(second, "this node was started to join an existing cluster")
     for machine in first, third:
@@ -136,7 +136,7 @@ def restore_backup(lab):
     operate(lab, "kv_client put app/greeting undone")
 
     in_parallel(lambda machine: machine.run("systemctl stop kvstore; rm -r /var/lib/kvstore/data"), members(lab))
-    in_parallel(lambda machine: machine.reboot(), members(lab))
+    in_parallel(lambda machine: machine.reboot(has_cluster=False), members(lab))
     for machine in members(lab):
         wait_for_log(machine, "this node was started to join an existing cluster")
     restore_from(lab, commands("Restoring the cluster")[0])
