@@ -14,7 +14,7 @@ from ._errors import create
 class Node(Blocking):
     """A node on threads of this process, which runs until it is closed or the interpreter exits.
 
-    It is the same node as the program `kvstore`. Closing it hands over its leadership. Starting and
+    It is the same node as the program `kvstore`. Closing it transfers its leadership. Starting and
     closing it block, so asyncio code does both outside its loop, or through `asyncio.to_thread`.
     """
 

@@ -31,7 +31,7 @@ impl Runner<'_> {
         }
         if arguments.forget {
             if !arguments.yes {
-                confirm("Drop every deleted or overwritten value for good?", false)?;
+                confirm("Permanently drop every deleted or overwritten value?", false)?;
             }
             self.writer()?.forget_history()?;
         }

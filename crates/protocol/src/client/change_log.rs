@@ -1,4 +1,4 @@
-//! Who changed keys, and when: what the history records about a revision, and the pages in which a
+//! The time and the user that the history records for a revision, and the pages in which a
 //! client reads that.
 
 use std::time::{Duration, SystemTime};
