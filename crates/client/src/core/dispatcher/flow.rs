@@ -98,9 +98,6 @@ impl Dispatcher {
     pub(super) fn close_stalled_link(&mut self, now: Instant) -> bool {
         let Some((link, _)) = self.stalls().find(|(_, at)| *at <= now) else { return false };
         self.known.on_unresponsive(link, now);
-        if let Some(index) = self.known.by_link(link) {
-            self.known.avoid(index, now);
-        }
         self.give_up(now, link, "no response");
         true
     }

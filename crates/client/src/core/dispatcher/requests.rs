@@ -417,7 +417,7 @@ impl Dispatcher {
                 // If the node has responded to a later request, the delay concerns only this call.
                 let is_unresponsive = is_behind && busy_until <= now;
                 if is_unresponsive {
-                    self.known.on_unresponsive(attempt.link, now);
+                    self.known.on_overdue(index, now);
                 }
                 // A brief delay must not move the reads to a remote node for seconds.
                 if attempt.hedge_delay >= CALM_HEDGE_DELAY

@@ -429,11 +429,17 @@ impl KnownNodes {
         })
     }
 
-    /// Demotes the node on `link` (tries it last for a while), because its response is overdue.
+    /// Demotes the node on `link` (tries it last for a while), and keeps reads away from it.
     pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
         if let Some(index) = self.by_link(link) {
-            self.nodes[index].demote(now, "no response");
+            self.on_overdue(index, now);
+            self.avoid(index, now);
         }
+    }
+
+    /// Demotes node `index` until its next response, because one is overdue.
+    pub(super) fn on_overdue(&mut self, index: usize, now: Instant) {
+        self.nodes[index].demote(now, "no response");
     }
 
     /// Demotes node `index` (tries it last for a while), because writing to it failed. It gets no
