@@ -100,8 +100,13 @@ impl Dispatcher {
         }
     }
 
-    /// Lets every call try the new leader immediately.
+    /// Lets every call try the new leader immediately. The watches leave an unresponsive node, which
+    /// is probably the old leader.
     pub(super) fn on_new_leader(&mut self) {
+        let unresponsive = self.known.nodes.iter().filter(|node| node.last_error.is_some());
+        for link in unresponsive.filter_map(|node| node.link.id()) {
+            self.watches.leave(link);
+        }
         self.pausing.clear();
         self.calls.wake_all(|pending| pending.on_new_leader(&self.known));
     }

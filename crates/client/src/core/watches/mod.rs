@@ -9,6 +9,7 @@
 //! |---|---|
 //! | the connection breaks | resume immediately |
 //! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
+//! | the node has left a call unanswered, and a new leader is elected | the same |
 //! | the node ends the stream because it is cut off or removed | resume on another node |
 //! | no node creates the stream | keep trying, however long the outage lasts |
 //! | another cluster has replaced the dispatcher's cluster | fail |
@@ -370,11 +371,16 @@ impl Watches {
     /// Moves all watches away from a connection that has been silent for too long, and returns it.
     pub(super) fn take_silent_link(&mut self, now: Instant) -> Option<LinkId> {
         let (&link, _) = self.links.iter().find(|(_, streams)| self.leaves_at(streams) <= now)?;
+        self.leave(link);
+        Some(link)
+    }
+
+    /// Moves all watches on `link` to another node.
+    pub(super) fn leave(&mut self, link: LinkId) {
         for id in self.watches_on(link) {
             self.cancel_stream(id);
             self.resume(id);
         }
-        Some(link)
     }
 
     /// Records that the watch's call created `stream`, when the history reached from `oldest` to

@@ -130,3 +130,26 @@ fn longest_election_timeout_of_the_connected_nodes_applies() {
     script.lost(B);
     assert_eq!(script.dispatcher.election_timeout(), Some(Duration::from_millis(30)));
 }
+
+#[test]
+fn watch_leaves_a_frozen_leader_as_soon_as_a_call_finds_the_new_one() {
+    let mut script = connected_to(A, 0, 150);
+    script.pull();
+    script.written(A, 11, false);
+    script.done();
+    let keys = kvstore_protocol::client::KeyRange::prefix("k");
+    let watch = script.dispatcher.watch(keys, WatchOptions::default(), None);
+    script.pull();
+    script.respond(A, 11, ResponseBody::WatchCreated { oldest: Revision(1) });
+    script.put();
+    for _ in 0..2 {
+        script.pull();
+        script.advance(2);
+    }
+    script.pull();
+    script.server_hello(B);
+    script.pull();
+    assert!(script.dispatcher.watches.status(watch).is_connected);
+    script.redirect(B, 6, Some(C));
+    assert!(!script.dispatcher.watches.status(watch).is_connected);
+}
