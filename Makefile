@@ -71,7 +71,7 @@ fuzz: ## Runs the fuzz targets.
 partitions: ## Measures the failover after the leader's links are cut.
 	cargo bench --bench partitions -- $(OPTIONS)
 
-# Needs the Debian packages cmake and libsqlite3-dev, for Hiqlite. See docs/performance.md.
+# Needs the Debian packages cmake and libsqlite3-dev, for Hiqlite. See docs/reference/performance.md.
 embedded: ## Compares an embedded cluster with Hiqlite.
 	cargo run --locked --release --manifest-path benches/embedded/Cargo.toml --target-dir target/embedded
 

@@ -37,7 +37,7 @@
 //! # Stability
 //!
 //! Everything outside the module [`unstable`] is stable. That module is the node itself, which
-//! `docs/learning/architecture.md` explains.
+//! `docs/internals/architecture.md` explains.
 
 // The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.

@@ -88,7 +88,7 @@ def replace_etcds_image(machine):
 
 
 def run_kvstore(machine):
-    """Follows the section of docs/operating/service.md about the image, with a cluster of one."""
+    """Follows the section of docs/run.md about the image, with a cluster of one."""
     step("running kvstore from the image")
     build, start, join = commands("In a container")
     machine.run(f"cd checkout; {build}", BUILD_TIMEOUT_SECONDS)

@@ -1,4 +1,4 @@
-"""Follows docs/operating/service.md on machines that have no etcd, etcdctl, kv_etcd or gateway."""
+"""Follows docs/run.md on machines that have no etcd, etcdctl, kv_etcd or gateway."""
 
 import json
 
@@ -6,7 +6,7 @@ from debian import MEMBERS, members, wait_for_members, wait_for_success
 from guide import adapted, blocks
 from lab import in_parallel, step
 
-GUIDE = "../../docs/operating/service.md"
+GUIDE = "../../docs/run.md"
 MARKER = "/run/kvstore-bootstrap"
 
 
@@ -152,7 +152,7 @@ def save_last_copy(lab):
     wait_for_log(first, "were deleted, moved or replaced")
     assert "last copy" in first.attempt("kvstore-restore /var/backups/kvstore/*Z.db").stderr
 
-    [save] = blocks("../../docs/operating/operations.md", "Saving the last copy")
+    [save] = blocks("../../docs/reference/operations.md", "Saving the last copy")
     operate(lab, f"{save}gzip node-1.db; scp node-1.db.gz 10.0.0.1:")
     restore_from(lab, "exec 3< <(zcat node-1.db.gz); backup=/dev/fd/3")
     check_data(lab, "last")

@@ -117,7 +117,7 @@ table! {
         text: |Facts { node, directory, .. }| format!(
             "node {node} does not serve, because its files in {directory} were deleted, moved or \
              replaced. Move them back, or save its data before you stop it: see \
-             docs/operating/alerts.md#kvstoredatadirectorylost"
+             docs/troubleshooting.md#kvstoredatadirectorylost"
         ),
     }
     /// Members of another history keep a leader, while this node has none.
@@ -128,7 +128,7 @@ table! {
             "this node has committed writes that the cluster of node {witness} lacks, because a \
              member was started on an old copy of its directory. {directory} may have the only copy \
              of those writes, so keep it, and see \"After a rollback\" in \
-             docs/operating/operations.md"
+             docs/reference/operations.md"
         ),
     }
     /// A write to the log has taken more than 20 seconds, or the event loop has.
@@ -171,7 +171,7 @@ table! {
                 "no leader can be elected, because there is an old copy of the data directory on \
                  {copies}. Put the latest directories back, or {remedy}. Keep all directories, \
                  because each may have writes that the others lack. See \"After a rollback\" in \
-                 docs/operating/operations.md"
+                 docs/reference/operations.md"
             )
         },
     }

@@ -33,7 +33,7 @@ impl Storage {
             log::warn!(
                 "{} is another program's file, so this member's private key may be easy to guess. \
                  Replace the member: see \"Replacing a node that lost its data\" in \
-                 docs/operating/operations.md",
+                 docs/reference/operations.md",
                 disk.path_of(KEY)
             );
         }

@@ -24,7 +24,7 @@ use thiserror::Error;
 use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Never remove one, because
-/// every release opens the files of all earlier ones (`docs/stability.md`).
+/// every release opens the files of all earlier ones (`docs/reference/stability.md`).
 const VERSIONS: &[u32] = &[4, 5, 6];
 
 /// The range of cluster versions that a build supports.

@@ -187,7 +187,7 @@ fn describe(local: Member, other: Member, names: &MemberNames) -> String {
     format!(
         "nodes {} and {} ignore each other, because their logs have diverged after a member was \
          started on an old copy of its directory. See \"After a rollback\" in \
-         docs/operating/operations.md",
+         docs/reference/operations.md",
         names.label(local.id.min(other.id)),
         names.label(local.id.max(other.id))
     )

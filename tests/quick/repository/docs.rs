@@ -122,7 +122,7 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
 #[test]
 fn pages_that_other_files_name_exist() {
     let mut paths = Vec::new();
-    for directory in ["src", "crates", "course", "etcd", "benches", "examples", "docs/operating"] {
+    for directory in ["src", "crates", "course", "etcd", "benches", "examples", "docs/monitoring"] {
         files_below(&root().join(directory), "", &mut paths);
     }
     let mut missing = Vec::new();
@@ -142,11 +142,11 @@ fn pages_that_other_files_name_exist() {
 
 #[test]
 fn each_alert_links_to_its_section_of_the_guide() {
-    const PAGE: &str = "docs/operating/alerts.md";
+    const PAGE: &str = "docs/troubleshooting.md";
     let read = |path| fs::read_to_string(root().join(path)).expect("readable");
     let mut sections = anchors(&read(PAGE));
     sections.retain(|anchor| anchor.starts_with("kvstore"));
-    for rule in read("docs/operating/monitoring/alerts.yml").split("- alert: ").skip(1) {
+    for rule in read("docs/monitoring/alerts.yml").split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");
         let anchor = name.to_lowercase();
         let link = format!("runbook_url: {PAGE}#{anchor}");

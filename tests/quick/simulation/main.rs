@@ -159,7 +159,7 @@ fn flipped_bits_are_noticed_and_repaired() {
     assert_eq!(runs.filter(|outcome| outcome.stats.repairs > 0).take(wanted).count(), wanted);
 }
 
-/// Prints the times from which `docs/performance.md` has its table of wide links. `WIDE_SEEDS=n`
+/// Prints the times from which `docs/reference/performance.md` has its table of wide links. `WIDE_SEEDS=n`
 /// takes medians over n failovers, and that table used 3.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]

@@ -23,7 +23,7 @@ fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
 
 /// Returns the first shell script after `heading` in the guide.
 fn script(heading: &str) -> Result<&'static str> {
-    let (_, text) = include_str!("../../../docs/operating/operations.md")
+    let (_, text) = include_str!("../../../docs/reference/operations.md")
         .split_once(heading)
         .context("no such heading")?;
     Ok(text

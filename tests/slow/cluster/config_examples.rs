@@ -16,7 +16,7 @@ use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually};
 use crate::http::page;
 use crate::permissions::secured;
 
-const GUIDE: &str = include_str!("../../../docs/operating/operations.md");
+const GUIDE: &str = include_str!("../../../docs/reference/operations.md");
 
 /// Returns the guide's first code block that contains `marker`.
 fn example(marker: &str) -> Result<&'static str> {
@@ -31,7 +31,7 @@ fn adapted(marker: &str, cluster: &Cluster, files: &Path) -> Result<String> {
     let text = example(marker)?
         .replace(
             "/etc/kvstore/alerts.yml",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operating/monitoring/alerts.yml"),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/docs/monitoring/alerts.yml"),
         )
         .replace("/etc/kvstore", &files.display().to_string());
     Ok((0..3).fold(text, |text, node| {

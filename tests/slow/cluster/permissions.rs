@@ -203,7 +203,7 @@ fn only_probes_work_without_a_certificate() -> Result<()> {
     let (cluster, files) = secured(1)?;
     ensure!(kv_as(&cluster, files.path(), "root", "put secret 1234")?.status == 0);
     let port = cluster.port(0);
-    let (_, table) = include_str!("../../../docs/operating/operations.md")
+    let (_, table) = include_str!("../../../docs/reference/operations.md")
         .split_once("## Without a certificate")
         .context("no table")?;
     for path in ["/livez", "/readyz", "/", "/metrics", "/status", "/events"] {

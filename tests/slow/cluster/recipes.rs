@@ -1,4 +1,4 @@
-//! Runs the scripts of `docs/learning/recipes.md`, and compares their output with what the page
+//! Runs the scripts of `docs/reference/recipes.md`, and compares their output with what the page
 //! shows.
 
 use std::env;
@@ -23,7 +23,7 @@ fn recipes_run_and_print_what_the_guide_shows() -> Result<()> {
     let binaries = Path::new(env!("CARGO_BIN_EXE_kv_client")).parent().context("no directory")?;
     let path = format!("{}:{}", binaries.display(), env::var("PATH")?);
     let endpoints = [0, 1, 2].map(|node| cluster.endpoint(node)).join(",");
-    let blocks = code_blocks(include_str!("../../../docs/learning/recipes.md"));
+    let blocks = code_blocks(include_str!("../../../docs/reference/recipes.md"));
     ensure!(blocks.len() >= 14, "only {} code blocks were found", blocks.len());
     for pair in blocks.chunks(2) {
         let [("bash", script), ("text", expected)] = pair else {

@@ -456,7 +456,7 @@ impl Survey {
             log::warn!(
                 "loading {} from {}, which probably does not fit in this node's {} of memory. If \
                  the node is killed, see \"A node runs out of memory\" in \
-                 docs/operating/operations.md",
+                 docs/reference/operations.md",
                 mebibytes(bytes),
                 disk.path_of(""),
                 mebibytes(memory_bytes)

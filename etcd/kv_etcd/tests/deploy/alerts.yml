@@ -1,5 +1,5 @@
 # Input for `promtool test rules`. Each case lists all alerts that fire at any time, so an unexpected alert also fails it.
-rule_files: [../../../../docs/operating/monitoring/alerts.yml]
+rule_files: [../../../../docs/monitoring/alerts.yml]
 evaluation_interval: 1m
 tests:
   # Cluster y is just within each threshold. Its node has the same instance name, and must not hide the problems of x.

@@ -1,5 +1,5 @@
 # Input for `promtool test rules`. This case spans two days, so it evaluates the rules less often than alerts.yml does.
-rule_files: [../../../../docs/operating/monitoring/alerts.yml]
+rule_files: [../../../../docs/monitoring/alerts.yml]
 evaluation_interval: 1h
 tests:
   # Each cluster except "new" is scraped from the start. A sample's value is the time of the backup, such as 72000 for 20h.

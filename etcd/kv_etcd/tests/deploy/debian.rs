@@ -1,5 +1,5 @@
 //! Installs the Debian package on machines that run a real systemd, and follows
-//! `etcd/docs/debian.md` and `docs/operating/service.md`.
+//! `etcd/docs/debian.md` and `docs/run.md`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -16,7 +16,7 @@ use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../../docs/debian.md");
-const NODE_GUIDE: &str = include_str!("../../../../docs/operating/service.md");
+const NODE_GUIDE: &str = include_str!("../../../../docs/run.md");
 const UNITS: &str =
     "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
 /// Runs before each script. A slow machine must not make a request time out, and the machines have
@@ -438,7 +438,7 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
         machines.run(1, &format!("cd /usr/share; ls man/man1/{binary}.1.gz {completions}"))?;
     }
     machines.run(1, "ls /usr/share/doc/kvstore/debian.md")?;
-    let runbook = "/usr/share/doc/kvstore/docs/operating/alerts.md";
+    let runbook = "/usr/share/doc/kvstore/docs/troubleshooting.md";
     let alerts = "/usr/share/doc/kvstore/examples/alerts.yml";
     machines.run(1, &format!("ls {runbook} && grep 'runbook_url: file://{runbook}#' {alerts}"))?;
     machines.check(

@@ -1,4 +1,4 @@
-//! Tests the files in `docs/operating/monitoring` with promtool, and with a real Prometheus that scrapes
+//! Tests the files in `docs/monitoring` with promtool, and with a real Prometheus that scrapes
 //! nodes and a gateway.
 
 use std::collections::BTreeSet;
@@ -18,10 +18,10 @@ use serde_json::Value;
 
 use crate::json::{list, text};
 
-const ALERTS: &str = include_str!("../../../../docs/operating/monitoring/alerts.yml");
+const ALERTS: &str = include_str!("../../../../docs/monitoring/alerts.yml");
 const CASES: &str = concat!(include_str!("alerts.yml"), include_str!("backup_alert.yml"));
-const CONFIG: &str = include_str!("../../../../docs/operating/monitoring/prometheus.yml");
-const DASHBOARD: &str = include_str!("../../../../docs/operating/monitoring/dashboard.json");
+const CONFIG: &str = include_str!("../../../../docs/monitoring/prometheus.yml");
+const DASHBOARD: &str = include_str!("../../../../docs/monitoring/dashboard.json");
 /// The width of Grafana's grid, in columns.
 const GRID_WIDTH: u64 = 24;
 
@@ -81,7 +81,7 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
     }
     require_program("promtool");
     for arguments in [
-        "check config docs/operating/monitoring/prometheus.yml",
+        "check config docs/monitoring/prometheus.yml",
         "test rules etcd/kv_etcd/tests/deploy/alerts.yml etcd/kv_etcd/tests/deploy/backup_alert.yml",
     ] {
         let mut command = Command::new("promtool");

@@ -59,7 +59,7 @@ fn one_call_is_logged_per_second_and_the_others_are_counted() {
 #[test]
 fn line_in_the_guide_has_the_words_of_a_real_one() {
     let words = |line: &str| line.replace(|character: char| character.is_ascii_digit(), "");
-    let mut guide = include_str!("../../../../docs/operating/operations.md").lines();
+    let mut guide = include_str!("../../../../docs/reference/operations.md").lines();
     let shown = guide.find(|line| line.starts_with("slow call: ")).expect("the guide has a line");
     // A replica without sockets does not know its client's address.
     let shown = shown.replace("127.0.0.1:33930", "an unknown client");

@@ -1,5 +1,5 @@
 //! Byte mode: nodes change names and addresses, and operators react as
-//! `docs/operating/operations.md` advises.
+//! `docs/reference/operations.md` advises.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
 
-// The scenes of docs/learning/lecture.md.
+// The scenes of docs/internals/lecture.md.
 //
 // Each scene starts a new cluster, so it does not matter what was done before. A scene waits for
 // states, never for a time. Where the order of events matters, rules in the network enforce it.
