@@ -9,6 +9,7 @@ pub mod bit_flips;
 pub mod certificates;
 pub mod cgroup;
 pub mod checker;
+pub mod docs;
 #[cfg(target_os = "linux")]
 pub mod exits;
 #[cfg(target_os = "linux")]
