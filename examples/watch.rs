@@ -23,6 +23,7 @@ pub(crate) fn run(
     client: &Client,
     mut on_change: impl FnMut(&MirrorSnapshot),
 ) -> Result<(), Error> {
+    // ANCHOR: mirror
     let mirror = client.mirror("config/")?;
     let mut latest = Some(mirror.snapshot()?);
     while let Some(settings) = latest {
@@ -32,5 +33,6 @@ pub(crate) fn run(
         }
         latest = mirror.wait_for_change(&settings, Duration::MAX)?;
     }
+    // ANCHOR_END: mirror
     Ok(())
 }

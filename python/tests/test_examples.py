@@ -1,19 +1,38 @@
-"""The README's example, and the service."""
+"""The examples of the README and the manual, and the service."""
 
 import re
 from pathlib import Path
 
-from conftest import Run, Servers
+from conftest import Run, Servers, free_address
 
 from kvstore import Client
 
 PACKAGE = Path(__file__).parent.parent
 
 
+def examples(page: str) -> list[str]:
+    text = (PACKAGE.parent / page).read_text()
+    return re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+
+
 def test_example_of_the_readme(run: Run, tmp_path: Path) -> None:
-    readme = (PACKAGE.parent / "README.md").read_text()
-    [example] = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    [example] = examples("README.md")
     assert re.fullmatch(r"1 \d+", run(f"os.chdir('{tmp_path}')\n{example}").finish())
+
+
+def test_examples_of_the_manual(run: Run, tmp_path: Path) -> None:
+    addresses: set[str] = set()
+    while len(addresses) < 3:
+        addresses.add(free_address())
+    program = "".join(examples("docs/use.md"))
+    program = re.sub(r"127.0.0.1:900\d", lambda _: addresses.pop(), program)
+    failover = (
+        "import kvstore.testing\n"
+        "with kvstore.testing.Cluster() as cluster:\n"
+        "    test_write_survives_a_failover(cluster)\n"
+    )
+    output = run(f"os.chdir('{tmp_path}')\n{program}{failover}").finish()
+    assert output.splitlines() == ["b'shop/colour' b'blue'", "b'red'", "ticket 1"]
 
 
 def test_counter_of_the_service_is_exact_through_twelve_kills(

@@ -370,13 +370,34 @@ fn parse_entry(text: &str) -> Option<PeerEntry> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{Arg, CommandFactory, Parser};
 
     use super::*;
     use crate::Cli;
 
     fn checked(flags: Flags) -> Result<ServerConfig, String> {
         flags.into_config(8 << 30).map_err(|error| error.to_string())
+    }
+
+    /// Returns the row of a flag in the reference: the first clause of its help, and its default.
+    fn reference_row(flag: &Arg) -> String {
+        let help = flag.get_help().expect("a help text").to_string();
+        let (help, stated) = help.split_once(" [default: ").unwrap_or((&help, ""));
+        let meaning = help.split(['.', ';']).next().expect("split gives a part");
+        let default = match flag.get_default_values().first() {
+            Some(value) => value.to_str().expect("UTF-8"),
+            None => stated.trim_end_matches(']'),
+        };
+        format!("| `--{}` | {meaning} | {default} |\n", flag.get_long().expect("a long name"))
+    }
+
+    #[test]
+    fn reference_lists_each_flag() {
+        let command = Cli::command();
+        let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
+        let rows: String = flags.map(reference_row).collect();
+        let table = format!("| Flag | Meaning | Default |\n|---|---|---|\n{rows}");
+        kvstore_testkit::docs::check_generated("docs/reference/cli.md", "flags", &table);
     }
 
     #[track_caller]

@@ -13,6 +13,7 @@ use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
     ClientHello, MemberAddress, PROTOCOL_VERSION, Reject, RejectReason, ServerHello,
 };
+use kvstore_testkit::docs::check_generated;
 use kvstore_wire::entry::SnapshotId;
 use kvstore_wire::frame::{self, FrameKind};
 use kvstore_wire::layout::take_whole;
@@ -316,13 +317,8 @@ fn each_hex_listing_is_a_frame_that_the_code_reads() {
 }
 
 #[test]
-fn checksum_examples_match_the_code() {
+fn checksum_example_matches_the_code() {
     assert_document_has(&format!("`{:08X}`", crc32c::crc32c(b"123456789")));
-    let hello = b"KV\x01\x02\x04\0\0\0\x01\0\0\0";
-    for end in 1..=hello.len() {
-        let state = !crc32c::crc32c(&hello[..end]);
-        assert_document_has(&format!("| `{:02X}` | `{state:08X}` |", hello[end - 1]));
-    }
 }
 
 #[test]
@@ -366,11 +362,12 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
 
 #[test]
 fn each_authentication_error_is_listed() {
-    for code in 0..=u8::MAX {
-        if let Ok(error) = take_whole::<AuthError>(vec![code].into()) {
-            assert_document_has(&format!("| {code} | `{error:?}` |"));
-        }
-    }
+    let item = |code: u8| {
+        let error = take_whole::<AuthError>(vec![code].into()).ok()?;
+        Some(format!("{code}. `{error:?}`\n"))
+    };
+    let list: String = (0..=u8::MAX).filter_map(item).collect();
+    check_generated("docs/reference/protocol.md", "auth-errors", &list);
 }
 
 #[test]

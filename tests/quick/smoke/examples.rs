@@ -2,6 +2,9 @@
 //! `cargo test --test cluster` does not build examples.
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../../examples/keys.rs"]
+mod keys;
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../../examples/lock.rs"]
 mod lock;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
@@ -21,6 +24,14 @@ use kvstore_testkit::setup::bootstrapped;
 /// Runs four instances of an example at the same time.
 fn run_four(client: &Client, run: fn(&Client) -> Result<(), Box<dyn Error>>) {
     thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(|| run(client).unwrap())));
+}
+
+#[test]
+fn keys_example_counts_its_runs() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    assert_eq!([keys::run(&client)?, keys::run(&client)?], [1, 2]);
+    Ok(())
 }
 
 #[test]
