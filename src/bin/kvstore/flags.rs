@@ -382,7 +382,7 @@ mod tests {
     /// Returns the row of a flag in the reference: the first clause of its help, and its default.
     fn reference_row(flag: &Arg) -> String {
         let help = flag.get_help().expect("a help text").to_string();
-        let (help, stated) = help.split_once(" [default: ").unwrap_or((&help, ""));
+        let (help, stated) = help.split_once(" [default: ").unwrap_or((help.as_str(), ""));
         let meaning = help.split(['.', ';']).next().expect("split gives a part");
         let default = match flag.get_default_values().first() {
             Some(value) => value.to_str().expect("UTF-8"),

@@ -41,7 +41,7 @@ fn scripts(page: &str) -> Vec<(String, String)> {
 
 #[test]
 fn commands_of_the_manual_print_what_it_shows() -> Result<()> {
-    run_page(include_str!("../../../docs/use.md"), 10)
+    run_page(include_str!("../../../docs/use.md"), 13)
 }
 
 #[test]
