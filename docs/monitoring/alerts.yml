@@ -1,6 +1,7 @@
-# Alerting rules for Prometheus. Add this file to `rule_files`. docs/troubleshooting.md says what to do about each alert.
+# Alerting rules for Prometheus. Add this file to `rule_files`.
 #
-# - Each `runbook_url` is a section of that page, whose introduction says how to point the links at your web server.
+# - Each `runbook_url` says what to do about its alert. To point these links at your web server or Git host, run:
+#     sed -i -E '/^ +runbook_url/s|: (file:.*/kvstore/)?|: https://git.example.com/kvstore/|' alerts.yml
 # - The scrape jobs must be named `kvstore` and `kvstore-gateway`.
 # - If one Prometheus scrapes several clusters, the label `namespace` must tell them apart.
 # - A rolling update causes no alert if each node is back within 5 minutes.
@@ -124,13 +125,16 @@ groups:
           runbook_url: docs/troubleshooting.md#kvstoreversionsdiffer
       - alert: KvstoreCertificateExpires
         expr: kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        # By default, cert-manager renews a certificate when exactly 30 days are left.
+        for: 30m
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: run kv_client status for details"
           runbook_url: docs/troubleshooting.md#kvstorecertificateexpires
       # Only one node learns of each backup, and forgets it when it restarts, so this rule looks at the past samples
       # of all nodes. It fires after 23 + 3 hours, which suits a daily backup and needs only a day of samples. A cluster is
-      # exempt until it has been scraped for that long.
+      # exempt until it has been scraped for that long. The rule sees only that a download has completed, and not whether
+      # it was stored. It misses a backup if the node that served it restarts before the next scrape.
       - alert: KvstoreBackupTooOld
         expr: |
           count by (job, namespace) (up{job="kvstore"})
@@ -191,7 +195,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The nearly full disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B of data that was set aside. If the cluster has all the data that you need, remove it with: {{ $labels.command }}"
-          runbook_url: docs/troubleshooting.md#kvstoresetasidedatafillsdisk
+          runbook_url: etcd/docs/alerts.md#kvstoresetasidedatafillsdisk
       - alert: KvstoreQuotaNearlyReached
         expr: kvstore_live_bytes > 0.8 * kvstore_quota_bytes
         for: 1m
@@ -267,14 +271,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} is down or unreachable"
-          runbook_url: docs/troubleshooting.md#kvstoregatewaydown
+          runbook_url: etcd/docs/alerts.md#kvstoregatewaydown
       - alert: KvstoreGatewayNoLeader
         expr: etcd_server_has_leader{job="kvstore-gateway"} == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Gateway {{ $labels.instance }} cannot reach a leader, so its callers cannot write"
-          runbook_url: docs/troubleshooting.md#kvstoregatewaynoleader
+          runbook_url: etcd/docs/alerts.md#kvstoregatewaynoleader
       # The other codes report a caller's own mistake or decision, such as a missing lease or a cancelled watch.
       - alert: KvstoreGatewayErrors
         expr: |
@@ -286,13 +290,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "More than 1% of the calls to gateway {{ $labels.instance }} fail with Unavailable, ResourceExhausted or DeadlineExceeded"
-          runbook_url: docs/troubleshooting.md#kvstoregatewayerrors
+          runbook_url: etcd/docs/alerts.md#kvstoregatewayerrors
       - alert: KvstoreGatewayEvictsConnections
         expr: increase(kv_gateway_evicted_connections_total[10m]) > 0 or increase(kv_gateway_evicted_calls_total[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} closed connections or ended calls to stay within a limit: see docs/reference/limits.md"
-          runbook_url: docs/troubleshooting.md#kvstoregatewayevictsconnections
+          runbook_url: etcd/docs/alerts.md#kvstoregatewayevictsconnections
       - alert: KvstoreGatewayCertificateExpires
         expr: kv_gateway_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         # By default, cert-manager renews a certificate when exactly 30 days are left.
@@ -300,11 +304,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.certificate }} certificate of gateway {{ $labels.instance }} expires within 30 days"
-          runbook_url: docs/troubleshooting.md#kvstoregatewaycertificateexpires
+          runbook_url: etcd/docs/alerts.md#kvstoregatewaycertificateexpires
       - alert: KvstoreGatewayWatchesNearLimit
         expr: kv_gateway_watches > ignoring (limit) 0.8 * kv_gateway_limit{limit="watches"}
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} is above 80% of its limit on watches"
-          runbook_url: docs/troubleshooting.md#kvstoregatewaywatchesnearlimit
+          runbook_url: etcd/docs/alerts.md#kvstoregatewaywatchesnearlimit

@@ -1,4 +1,4 @@
-"""Follows docs/run.md on machines that have no etcd, etcdctl, kv_etcd or gateway."""
+"""Follows docs/run.md and docs/troubleshooting.md on machines that have no etcd, etcdctl, kv_etcd or gateway."""
 
 import json
 
@@ -7,6 +7,7 @@ from guide import adapted, blocks
 from lab import in_parallel, step
 
 GUIDE = "../../docs/run.md"
+RUNBOOK = "../../docs/troubleshooting.md"
 MARKER = "/run/kvstore-bootstrap"
 
 
@@ -18,7 +19,7 @@ def commands(heading):
 def with_exports(script):
     """Returns `script` with the reader's variables, and with a timeout that a slow host does not exceed."""
     patient = 'kv_client() { command kv_client --timeout-ms 60000 "$@"; }'
-    return f"{commands('Adding an application')[0]}{patient}\n{script}"
+    return f"{commands('Add an application')[0]}{patient}\n{script}"
 
 
 def operate(lab, script):
@@ -38,7 +39,7 @@ def wait_for_log(machine, text):
 
 
 def install_package(machine):
-    machine.run(f"rm /usr/local/bin/etcd*\n{commands('Starting a cluster')[1]}")
+    machine.run(f"rm /usr/local/bin/etcd*\n{commands('Install')[1]}")
     machine.run("rm /usr/bin/kv_etcd /usr/bin/kv_gateway")
 
 
@@ -61,7 +62,7 @@ def check_data(lab, greeting):
 
 def start_cluster(lab):
     step("installing three nodes")
-    distribute, _install, start = commands("Starting a cluster")
+    distribute, _install, start = commands("Install")
     lab.workstation.run("rm /usr/local/bin/etcd* build/kv_etcd build/kv_gateway")
     lab.workstation.run(adapted(distribute, "make deb\n", ""))
     in_parallel(install_package, members(lab))
@@ -84,7 +85,7 @@ def start_cluster(lab):
     assert json.loads(call_as(lab, "app", "--json put app/early write").stdout).get("error") == "forbidden"
 
     step("adding three users")
-    _exports, add, use = commands("Adding an application")
+    _exports, add, use = commands("Add an application")
     operate(lab, f"""{add}{use}
         for name in dashboard guest; do kvstore certs certs $name; done
         kv_client user add dashboard --prefix app/ --read-only --no-password
@@ -99,13 +100,13 @@ def reboot_and_upgrade(lab):
         machine.reboot()
         check_data(lab, "hello")
     step("upgrading a node")
-    lab.machines[1].run(commands("Upgrading")[0] + "curl -fsS 127.0.0.1:2381/readyz; rm /usr/bin/kv_etcd /usr/bin/kv_gateway")
+    lab.machines[1].run(commands("Upgrade")[0] + "curl -fsS 127.0.0.1:2381/readyz; rm /usr/bin/kv_etcd /usr/bin/kv_gateway")
 
 
 def replace_machine(lab):
     step("replacing a machine")
     third = lab.machines[3]
-    confirm, start = commands("Replacing a machine")
+    confirm, start = blocks(RUNBOOK, "Replace a node")
     third.replace()
     operate(lab, confirm + "scp build/kvstore_*.deb certs/ca.crt certs/root.* certs/node-3.* 10.0.0.3:")
     install_package(third)
@@ -115,7 +116,7 @@ def replace_machine(lab):
 
 def restore_from(lab, choose_backup):
     """Restores the cluster from the backup that the command `choose_backup` chooses on the first machine."""
-    _choose, stop, restore, start, add_others = commands("Restoring the cluster")
+    stop, _choose, restore, start, add_others = commands("Restore")
     in_parallel(lambda machine: machine.run(stop), members(lab))
     lab.machines[1].run(f"{choose_backup}\n{restore}")
     in_parallel(lambda machine: machine.run(start), members(lab))
@@ -139,7 +140,7 @@ def restore_backup(lab):
     in_parallel(lambda machine: machine.reboot(has_cluster=False), members(lab))
     for machine in members(lab):
         wait_for_log(machine, "this node was started to join an existing cluster")
-    restore_from(lab, commands("Restoring the cluster")[0])
+    restore_from(lab, commands("Restore")[1])
     check_data(lab, "backed-up")
 
 
@@ -152,7 +153,7 @@ def save_last_copy(lab):
     wait_for_log(first, "were deleted, moved or replaced")
     assert "last copy" in first.attempt("kvstore-restore /var/backups/kvstore/*Z.db").stderr
 
-    [save] = blocks("../../docs/reference/operations.md", "Saving the last copy")
+    [save] = blocks(RUNBOOK, "KvstoreDataDirectoryLost")
     operate(lab, f"{save}gzip node-1.db; scp node-1.db.gz 10.0.0.1:")
     restore_from(lab, "exec 3< <(zcat node-1.db.gz); backup=/dev/fd/3")
     check_data(lab, "last")
@@ -160,7 +161,7 @@ def save_last_copy(lab):
 
 def count_commands():
     """Returns the number of commands from a checkout to the application's user. One in a loop counts once."""
-    script = "".join(commands("Starting a cluster") + commands("Adding an application")[:2])
+    script = "".join(commands("Install") + commands("Add an application")[:2])
     lines = script.replace("\\\n", "").splitlines()
     return sum(not (line == "done" or line.endswith("; do")) for line in lines)
 

@@ -111,6 +111,24 @@ mod tests {
     }
 
     #[test]
+    fn table_in_the_reference_has_every_state() {
+        let mut lines = vec![
+            "| State | Withholds | `/readyz` fails with | `Condition` |".to_owned(),
+            "|---|---|---|---|".to_owned(),
+        ];
+        for (state, row) in TABLE {
+            let withheld = format!("{:?}", row.withholds).replace(['[', ']'], "");
+            let reason = row.not_ready.unwrap_or_default();
+            let livez = if row.needs_restart { " (also `/livez`)" } else { "" };
+            let condition = format!("{:?}", row.condition);
+            let condition = condition.split('(').next().unwrap_or_default();
+            lines.push(format!("| {state:?} | {withheld} | {reason}{livez} | {condition} |"));
+        }
+        let text = lines.join("\n");
+        kvstore_testkit::docs::check_generated("docs/reference/states.md", "states", &text);
+    }
+
+    #[test]
     fn state_that_an_operator_sees_has_a_text_of_its_own() {
         let facts = Facts::default();
         for (state, row) in TABLE {

@@ -127,8 +127,7 @@ table! {
         text: |Facts { witness, directory, .. }| format!(
             "this node has committed writes that the cluster of node {witness} lacks, because a \
              member was started on an old copy of its directory. {directory} may have the only copy \
-             of those writes, so keep it, and see \"After a rollback\" in \
-             docs/reference/operations.md"
+             of those writes, so keep it, and see docs/troubleshooting.md#after-a-rollback"
         ),
     }
     /// A write to the log has taken more than 20 seconds, or the event loop has.
@@ -170,8 +169,8 @@ table! {
             format!(
                 "no leader can be elected, because there is an old copy of the data directory on \
                  {copies}. Put the latest directories back, or {remedy}. Keep all directories, \
-                 because each may have writes that the others lack. See \"After a rollback\" in \
-                 docs/reference/operations.md"
+                 because each may have writes that the others lack. See \
+                 docs/troubleshooting.md#after-a-rollback"
             )
         },
     }

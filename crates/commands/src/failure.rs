@@ -80,7 +80,7 @@ pub(crate) enum Failure {
          addresses have changed, restart all nodes with the new addresses in kvstore's --peers. If \
          their data is permanently lost, stop {answering} and run `kvstore restore` on a surviving \
          data directory, or start one kv_etcd with --force-new-cluster (see \
-         docs/reference/operations.md)"
+         docs/troubleshooting.md#kvstorenoleader)"
     )]
     NoMajority {
         /// The members that respond, as text.

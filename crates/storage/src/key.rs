@@ -32,8 +32,7 @@ impl Storage {
         if size_bytes > random.len() as u64 {
             log::warn!(
                 "{} is another program's file, so this member's private key may be easy to guess. \
-                 Replace the member: see \"Replacing a node that lost its data\" in \
-                 docs/reference/operations.md",
+                 Replace the member: see docs/troubleshooting.md#replace-a-node",
                 disk.path_of(KEY)
             );
         }

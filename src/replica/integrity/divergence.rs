@@ -186,8 +186,7 @@ impl Peer {
 fn describe(local: Member, other: Member, names: &MemberNames) -> String {
     format!(
         "nodes {} and {} ignore each other, because their logs have diverged after a member was \
-         started on an old copy of its directory. See \"After a rollback\" in \
-         docs/reference/operations.md",
+         started on an old copy of its directory. See docs/troubleshooting.md#kvstoreclusterconflict",
         names.label(local.id.min(other.id)),
         names.label(local.id.max(other.id))
     )

@@ -120,7 +120,7 @@ impl Server {
             log::warn!(
                 "revision {revision} is {} minutes ahead of this machine's clock, so another \
                  restore could lower the fencing tokens. Check the clocks of all members, and see \
-                 \"Restoring a backup\" in docs/reference/operations.md",
+                 docs/reference/operations.md#restores",
                 lead.as_secs().div_ceil(60)
             );
         }

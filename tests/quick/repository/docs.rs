@@ -118,9 +118,10 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
     assert!(broken.is_empty(), "links that lead nowhere:\n{}", broken.join("\n"));
 }
 
-/// Comments, error messages and scripts name a page by its path from the root of the repository.
+/// Comments, error messages and scripts name a page by its path from the root of the repository,
+/// and a heading by its anchor.
 #[test]
-fn pages_that_other_files_name_exist() {
+fn pages_and_headings_that_other_files_name_exist() {
     let mut paths = Vec::new();
     for directory in ["src", "crates", "course", "etcd", "benches", "examples", "docs/monitoring"] {
         files_below(&root().join(directory), "", &mut paths);
@@ -129,31 +130,56 @@ fn pages_that_other_files_name_exist() {
     for path in paths {
         let bytes = fs::read(&path).expect("readable");
         let text = String::from_utf8_lossy(&bytes);
-        let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
+        let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.#".contains(c));
         for word in words.map(|word| word.trim_end_matches('.')) {
             let is_from_root = ["docs/", "course/", "etcd/"].iter().any(|it| word.starts_with(it));
-            if is_from_root && word.ends_with(".md") && !root().join(word).exists() {
+            let (page, anchor) = word.split_once('#').unwrap_or((word, ""));
+            let is_there = || {
+                root().join(page).exists()
+                    && (anchor.is_empty() || anchors(&read(page)).contains(anchor))
+            };
+            if is_from_root && page.ends_with(".md") && !is_there() {
                 missing.push(format!("{}: {word}", path.display()));
             }
         }
     }
-    assert!(missing.is_empty(), "pages that do not exist:\n{}", missing.join("\n"));
+    assert!(missing.is_empty(), "pages or headings that do not exist:\n{}", missing.join("\n"));
+}
+
+fn read(path_from_root: &str) -> String {
+    fs::read_to_string(root().join(path_from_root)).expect("readable")
 }
 
 #[test]
 fn each_alert_links_to_its_section_of_the_guide() {
-    const PAGE: &str = "docs/troubleshooting.md";
-    let read = |path| fs::read_to_string(root().join(path)).expect("readable");
-    let mut sections = anchors(&read(PAGE));
-    sections.retain(|anchor| anchor.starts_with("kvstore"));
+    let mut sections = BTreeSet::new();
+    for page in ["docs/troubleshooting.md", "etcd/docs/alerts.md"] {
+        let of_alerts = anchors(&read(page)).into_iter().filter(|it| it.starts_with("kvstore"));
+        sections.extend(of_alerts.map(|anchor| format!("{page}#{anchor}")));
+    }
     for rule in read("docs/monitoring/alerts.yml").split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");
-        let anchor = name.to_lowercase();
-        let link = format!("runbook_url: {PAGE}#{anchor}");
-        assert!(rule.lines().any(|line| line.trim() == link), "{name} lacks `{link}`");
-        assert!(sections.remove(&anchor), "{PAGE} has no section for {name}");
+        let link = rule.lines().find_map(|line| line.trim().strip_prefix("runbook_url: "));
+        let link = link.expect("each alert has a link");
+        assert!(link.ends_with(&format!("#{}", name.to_lowercase())), "{name} links to {link}");
+        assert!(sections.remove(link), "{link} does not exist");
     }
-    assert!(sections.is_empty(), "{PAGE} has sections for unknown alerts: {sections:?}");
+    assert!(sections.is_empty(), "these sections are for unknown alerts: {sections:?}");
+}
+
+/// A test in `src/verdict` compares the reference's table with the code.
+#[test]
+fn guide_says_what_to_do_in_each_state_of_a_node() {
+    let states_in = |page: &str, header: &str, column: usize| {
+        let text = read(page);
+        let rows = text.lines().skip_while(|line| !line.starts_with(header)).skip(2);
+        let cells = rows.map_while(|row| row.split('|').nth(column));
+        let states = cells.flat_map(|cell| cell.split(','));
+        states.map(|state| state.trim().to_owned()).collect::<BTreeSet<_>>()
+    };
+    let mut states = states_in("docs/reference/states.md", "| State |", 1);
+    assert!(states.remove("Serving"), "the table was not found");
+    assert_eq!(states_in("docs/troubleshooting.md", "| You see |", 2), states);
 }
 
 /// mdBook renders and indexes only the pages that the summary lists.

@@ -1,11 +1,12 @@
-//! Checks that the programs still print the log lines that the two pages `starting.md` explain.
+//! Checks that the programs still print the log lines that the docs explain.
 
 use std::fs;
 
 use crate::docs::{files_below, root};
 
 const PAGES: &str = concat!(
-    include_str!("../../../docs/reference/starting.md"),
+    include_str!("../../../docs/troubleshooting.md"),
+    include_str!("../../../docs/reference/operations.md"),
     include_str!("../../../etcd/docs/starting.md"),
 );
 
@@ -37,7 +38,9 @@ fn matches(line: &str, quotation: &str) -> bool {
 
 #[test]
 fn each_quoted_log_line_is_in_the_sources() {
-    let tables = PAGES.split("\n\n").filter(|block| block.starts_with("| Log line |"));
+    let has_quotations =
+        |block: &&str| block.starts_with("| Log line |") || block.starts_with("| You see |");
+    let tables = PAGES.split("\n\n").filter(has_quotations);
     let cells = tables.flat_map(str::lines).filter_map(|row| row.split('|').nth(1));
     let mut quotations = Vec::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
     assert!(!quotations.is_empty(), "the tables were not found");

@@ -1,4 +1,4 @@
-//! Tests `kvstore certs`, and the commands in the operations guide that use OpenSSL.
+//! Tests `kvstore certs`, and the commands in the guides that use OpenSSL.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -21,11 +21,14 @@ fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
     run(command, b"")
 }
 
-/// Returns the first shell script after `heading` in the guide.
+const GUIDES: &str = concat!(
+    include_str!("../../../docs/run.md"),
+    include_str!("../../../docs/reference/operations.md"),
+);
+
+/// Returns the first shell script after `heading` in the guides.
 fn script(heading: &str) -> Result<&'static str> {
-    let (_, text) = include_str!("../../../docs/reference/operations.md")
-        .split_once(heading)
-        .context("no such heading")?;
+    let (_, text) = GUIDES.split_once(heading).context("no such heading")?;
     Ok(text
         .split_once("```sh\n")
         .and_then(|(_, text)| text.split_once("```"))

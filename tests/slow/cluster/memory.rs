@@ -93,7 +93,7 @@ fn start_last_small(cluster: &mut Cluster) -> Result<bool> {
     Ok(!cluster.lines_since(since, |line| line.contains(WARNING)).is_empty())
 }
 
-/// Runs the commands of "A node runs out of memory" in `docs/reference/operations.md`.
+/// Runs the commands of `docs/troubleshooting.md#kvstorememorynearlimit`.
 fn shorten_history(cluster: &Cluster, running: &[usize]) -> Result<()> {
     ensure!(kv(cluster, 0, "history --max-bytes 1000000")?.status == 0);
     take_snapshots(cluster, running)

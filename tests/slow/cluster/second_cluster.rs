@@ -237,8 +237,8 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     ensure!(kv(&cluster, 0, "get key")?.text() == "second\n");
     ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
 
-    // The warning points to "Conflicts" in `docs/reference/starting.md`, which says to replace the
-    // members whose nodes are in the other cluster.
+    // The warning points to `docs/troubleshooting.md#kvstoreclusterconflict`, which says to
+    // replace the members whose nodes are in the other cluster.
     kill(&mut cluster, 0)?;
     fs::rename(cluster.data(0), cluster.directory().join("second"))?;
     let replaced = kv(&cluster, 2, "member replace 1")?;

@@ -248,8 +248,8 @@ fn two_old_copies_keep_serving_and_the_displaced_node_restores_the_lost_writes()
     Ok(())
 }
 
-/// Restores `source` as node 1 and adds two empty nodes, as "Restoring a backup" in
-/// `docs/reference/operations.md` says. All nodes must be stopped, and their directories gone.
+/// Restores `source` as node 1 and adds two empty nodes, as `docs/run.md#restore` says. All nodes
+/// must be stopped, and their directories gone.
 fn rebuild_from(cluster: &mut Cluster, source: &Path) -> Result<()> {
     let (port, data) = (cluster.port(0), cluster.data(0));
     let words = format!("{} --id 1 --port {port} --data-dir {}", source.display(), data.display());

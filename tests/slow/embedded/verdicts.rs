@@ -149,12 +149,12 @@ fn nodes_of_two_clusters_report_a_conflict_and_the_writes_of_both_survive() -> R
     for (node, value) in [(&alone, "second"), (&member, "first")] {
         let state = wait_for_state(node, true, "are in different clusters", "cluster_conflict")?;
         assert_eq!(state.condition, Condition::Conflict(state.to_string()));
-        assert!(state.to_string().contains("See \"Conflicts\""), "{state}");
+        assert!(state.to_string().contains("#kvstoreclusterconflict"), "{state}");
         let client = node.client()?.with_timeout(TIMEOUT);
         assert_eq!(client.get_text("key")?.value.as_deref(), Some(value));
     }
 
-    // These are the steps of "Conflicts" that keep the first cluster.
+    // These are the steps of "KvstoreClusterConflict" that keep the first cluster.
     alone.shutdown()?;
     let separate = prepared(1)?;
     Restore::new(cluster.data(0)).run(&options(&separate, 0, 1))?;

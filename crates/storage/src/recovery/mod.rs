@@ -455,8 +455,7 @@ impl Survey {
         if bytes > memory_bytes / 100 * FITTING_PERCENT {
             log::warn!(
                 "loading {} from {}, which probably does not fit in this node's {} of memory. If \
-                 the node is killed, see \"A node runs out of memory\" in \
-                 docs/reference/operations.md",
+                 the node is killed, see docs/troubleshooting.md#kvstorememorynearlimit",
                 mebibytes(bytes),
                 disk.path_of(""),
                 mebibytes(memory_bytes)

@@ -39,7 +39,7 @@ pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
 
 /// Returns the error for a gRPC or JSON call of `Downgrade`, or `None` for any other path.
 fn unserved_downgrade(path: &str) -> Option<Status> {
-    let hint = "see docs/reference/operations.md for how to change the version of the nodes";
+    let hint = "see docs/run.md#upgrade for how to change the version of the nodes";
     matches!(path, "/etcdserverpb.Maintenance/Downgrade" | "maintenance/downgrade")
         .then(|| Status::new(Code::UNIMPLEMENTED, format!("kvstore: {path} is not served; {hint}")))
 }

@@ -83,7 +83,7 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
         "The former access file",
         Rejected(
             "the cluster now keeps its users. Set ETCD_ROOT_PASSWORD instead on all members, and \
-             then create the users with etcdctl. See docs/reference/users.md",
+             then create the users with etcdctl. See etcd/docs/users.md",
         ),
         "access=",
     ),

@@ -195,6 +195,15 @@ tests:
       - expr: group by (alertname, namespace, instance) (last_over_time(ALERTS{alertstate="firing"}[2d]))
         eval_time: 1h
         exp_samples: []
+  - name: a certificate that is renewed soon after its last 30 days have begun triggers no alerts
+    interval: 1m
+    input_series:
+      - { series: 'up{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
+      - { series: 'kvstore_certificate_expiry_timestamp_seconds{job="kvstore",namespace="x",instance="a"}', values: '2592000x10 7776000x49' }
+    promql_expr_test:
+      - expr: group by (alertname, namespace, instance) (last_over_time(ALERTS{alertstate="firing"}[2d]))
+        eval_time: 1h
+        exp_samples: []
   - name: a node without a leader is not an outage, and is expected while it joins
     interval: 1m
     input_series:

@@ -625,7 +625,7 @@ fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster(
 /// Boots one machine, installs the package, and copies the files of the first of three nodes.
 fn before_setup() -> Result<Machines> {
     let machines = Machines::boot(1)?;
-    let [distribute, install, _] = blocks(NODE_GUIDE, "Starting a cluster");
+    let [distribute, install, _] = blocks(NODE_GUIDE, "Install");
     machines.workstation(distribute.strip_prefix("make deb\n").context("no `make deb`")?)?;
     machines.run(1, &format!("cp /mnt/root@10.0.0.1:/* .\n{install}"))?;
     Ok(machines)
@@ -634,7 +634,7 @@ fn before_setup() -> Result<Machines> {
 /// Sets up the node of [`before_setup`], and leaves it stopped and without data.
 fn installed_node() -> Result<Machines> {
     let machines = before_setup()?;
-    let [_, _, setup] = blocks(NODE_GUIDE, "Starting a cluster");
+    let [_, _, setup] = blocks(NODE_GUIDE, "Install");
     let undo_start = "systemctl disable --now kvstore kvstore-backup.timer
         rm -rf /run/kvstore-bootstrap /var/lib/kvstore/data";
     machines.run(1, &format!("N=1\n{setup}{undo_start}"))?;
@@ -676,7 +676,7 @@ fn setup_overwrites_nothing_and_marks_only_an_empty_machine_of_a_new_cluster() -
 fn node_may_bootstrap_until_its_cluster_has_formed_and_never_afterwards() -> Result<()> {
     const JOINS: &str = "this node was started to join an existing cluster";
     let machines = before_setup()?;
-    let [_, _, setup] = blocks(NODE_GUIDE, "Starting a cluster");
+    let [_, _, setup] = blocks(NODE_GUIDE, "Install");
     machines.run(1, &format!("N=1\n{setup}"))?;
     wait_for_node_log(&machines, "no cluster yet")?;
     machines.run(1, "systemctl kill --signal KILL kvstore")?;
@@ -701,7 +701,7 @@ fn node_may_bootstrap_until_its_cluster_has_formed_and_never_afterwards() -> Res
 #[test]
 fn timer_backs_a_node_up_and_one_command_restores_it_with_its_settings() -> Result<()> {
     let machines = installed_node()?;
-    let [back_up] = blocks(NODE_GUIDE, "Taking backups");
+    let [back_up] = blocks(NODE_GUIDE, "Back up");
     machines.run(
         1,
         &format!(

@@ -39,7 +39,7 @@ impl RivalClusters {
         renew(&mut self.other_cluster, now, || {
             let message = format!(
                 "conflict: node {} and the node at {address} are in different clusters, which claim \
-                 the same address. See \"Conflicts\" in docs/reference/starting.md",
+                 the same address. See docs/troubleshooting.md#kvstoreclusterconflict",
                 view.local_label()
             );
             log::error!("{message}");

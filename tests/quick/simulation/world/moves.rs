@@ -1,5 +1,5 @@
 //! Byte mode: nodes change names and addresses, and operators react as
-//! `docs/reference/operations.md` advises.
+//! `docs/run.md#change-an-address` advises.
 
 use std::net::SocketAddr;
 

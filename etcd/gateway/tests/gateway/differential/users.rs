@@ -1,7 +1,7 @@
 //! Compares the verdicts on users' calls with those of etcd 3.5.30, which checks more than the etcd
 //! of the other tests.
 //!
-//! The last table of `docs/reference/users.md` lists the intended differences, and the tests here
+//! The table in `etcd/docs/users.md` lists the intended differences, and the tests here
 //! run etcd through each.
 
 use std::collections::BTreeMap;

@@ -136,7 +136,7 @@ fn methods_that_are_not_served_name_their_equivalent() {
         assert_status(path, &[], prefixed(&[]), expected);
     }
     let (status, _) = call("/etcdserverpb.Maintenance/Downgrade", &[], prefixed(&[]));
-    assert!(status.starts_with("12 ") && status.contains("operations.md"), "{status}");
+    assert!(status.starts_with("12 ") && status.contains("run.md"), "{status}");
 }
 
 #[test]

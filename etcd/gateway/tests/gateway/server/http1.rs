@@ -188,7 +188,7 @@ fn bad_calls_get_an_error_and_keep_the_connection() {
             "etcdserver: too many operations in txn request",
         ),
         (post("/v3/kv/range", &deep), 400, "etcdserver: request is too large"),
-        (post("/v3/maintenance/downgrade", "{}"), 501, "operations.md"),
+        (post("/v3/maintenance/downgrade", "{}"), 501, "run.md"),
         (post("/v3/kv/nothing", "{}"), 404, "Not Found\n"),
         (b"GET /v3/kv/range HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), 405, "Method Not Allowed\n"),
         (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nOrigin: null\r\n\r\n".to_vec(), 403, "Origin"),
