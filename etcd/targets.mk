@@ -57,28 +57,28 @@ compare-python: shipped ## Compares the Python package with etcd's clients.
 	$(WITH_ETCD) $(TARGET)/python-bench/bin/python python/benchmark.py --programs $(TARGET)/dist $(OPTIONS)
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
-# downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See docs/reference/performance.md.
+# downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See etcd/docs/performance.md.
 capacity: shipped ## Compares memory, pauses and recovery with etcd, at 1 GiB of data.
 	$(WITH_ETCD) $(SYSTEM_BENCH) capacity $(OPTIONS)
 
 # Compares the pause of a conversion with that of a restart of etcd, which it downloads, at 10 MiB,
-# 100 MiB and 1 GiB. `make conversion OPTIONS=--help` lists the options. See docs/reference/performance.md.
+# 100 MiB and 1 GiB. `make conversion OPTIONS=--help` lists the options. See etcd/docs/performance.md.
 conversion: shipped ## Compares a conversion's pause with a restart of etcd.
 	$(WITH_ETCD) $(SYSTEM_BENCH) conversion $(OPTIONS)
 
 # Compares kvstore with etcd, which it downloads, on slow disks, paused hosts and slow links.
-# `make slow OPTIONS=--help` lists the rows. See docs/reference/performance.md.
+# `make slow OPTIONS=--help` lists the rows. See etcd/docs/performance.md.
 slow: shipped ## Compares kvstore with etcd on slow disks and links.
 	$(WITH_ETCD) $(SYSTEM_BENCH) slow $(OPTIONS)
 
 # Checks for two hours that the memory of kv_etcd stops growing under a churn of connections,
-# watches and leases. `make churn OPTIONS=--help` lists the options. See docs/reference/performance.md.
+# watches and leases. `make churn OPTIONS=--help` lists the options. See etcd/docs/performance.md.
 churn: shipped ## Checks for two hours that the memory of kv_etcd stops growing.
 	$(SYSTEM_BENCH) churn $(OPTIONS)
 
 # Runs the loads of large users on kv_etcd and on etcd, which it downloads. Needs the Debian packages
 # golang-go and golang-etcd-server-dev. `make loads OPTIONS=--help` lists the loads and the options.
-# See docs/reference/performance.md.
+# See etcd/docs/performance.md.
 loads: shipped ## Runs the loads of large users on kv_etcd and on etcd.
 	$(WITH_ETCD) $(SYSTEM_BENCH) loads $(OPTIONS)
 

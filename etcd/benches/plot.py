@@ -9,7 +9,7 @@ two kinds of plot:
 - A timeline. gateway/timeline.rs writes its file, and describes the format.
 - A bar chart, whose first line also has the names of its `rows`. Every further line is a panel,
   with one number per row for each system. No program writes these files, so `source` says where
-  their numbers come from. Update them together with the tables in docs/reference/performance.md.
+  their numbers come from. Update them together with the tables in etcd/docs/performance.md.
 """
 
 import json

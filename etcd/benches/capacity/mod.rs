@@ -1,7 +1,7 @@
 //! Measures memory, pauses and recovery with gigabytes of data, on kvstore behind `kv_gateway` and
 //! then on etcd.
 //!
-//! Run `make capacity`. `OPTIONS="STEP..."` selects steps, and docs/reference/performance.md has results. If
+//! Run `make capacity`. `OPTIONS="STEP..."` selects steps, and etcd/docs/performance.md has results. If
 //! a step fails on kvstore, the benchmark fails, but only after all other steps have run.
 //!
 //! Both systems get the same gRPC client, and the history is compacted before each step. The

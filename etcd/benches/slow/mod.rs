@@ -1,6 +1,6 @@
 //! Compares kvstore behind `kv_gateway` with etcd on slow disks, paused hosts and slow links.
 //!
-//! Run `make slow`. `OPTIONS="ROW..."` selects rows, and docs/reference/performance.md has results. If a row
+//! Run `make slow`. `OPTIONS="ROW..."` selects rows, and etcd/docs/performance.md has results. If a row
 //! cannot be measured, the benchmark fails, but only after all other rows have run.
 //!
 //! Each row starts both systems with their default settings, and runs them at the same time. Three

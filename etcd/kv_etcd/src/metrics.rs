@@ -1,7 +1,7 @@
 //! Reports the node's measurements under etcd's names and labels, so that etcd's alerts and
 //! dashboards apply.
 //!
-//! The gateway reports what concerns its callers. `docs/reference/metrics.md` describes both parts.
+//! The gateway reports what concerns its callers. `etcd/docs/metrics.md` describes both parts.
 
 use std::sync::{Mutex, PoisonError};
 

@@ -1,8 +1,7 @@
 //! Formats a node's metrics in the Prometheus text format, version 0.0.4.
 //!
-//! `docs/reference/metrics.md` lists each metric, and a test checks that the two match. Every
-//! label value creates a time series, so labels have few possible values and never contain a client
-//! name.
+//! A test generates the table in `docs/reference/metrics.md` from the help texts. Every label value
+//! creates a time series, so labels have few possible values and never contain a client name.
 
 use std::collections::BTreeMap;
 

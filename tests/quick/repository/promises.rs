@@ -1,31 +1,20 @@
-//! Checks that each promise in `docs/reference/promises.md` has a test, and that each promise that a
-//! test names exists.
+//! Checks that each promise in the docs has a test, and that each promise that a test names exists.
 //!
-//! A promise is a heading of that page without subheadings. A test names it with a line in its doc
-//! comment, such as `/// Promise: Durability.` One of Raft's scripts uses `#` instead of `///`.
+//! A promise is a `###` heading in one of [`PAGES`]. A test names it with a line in its doc comment,
+//! such as `/// Promise: Durability.` One of Raft's scripts uses `#` instead of `///`.
 
 use std::collections::BTreeSet;
 use std::fs;
 
 use crate::docs::{files_below, root};
 
-/// Returns the headings that state a promise.
-fn promises(page: &str) -> BTreeSet<&str> {
-    let headings: Vec<(&str, &str)> = page
-        .lines()
-        .filter(|line| line.starts_with('#'))
-        .filter_map(|line| line.split_once(' '))
-        .collect();
-    // The last heading has no successor, and so is left out.
-    assert_eq!(headings.last(), Some(&("##", "Not guaranteed")));
-    let leaves = headings.windows(2).filter(|pair| pair[0].0.len() >= pair[1].0.len());
-    leaves.map(|pair| pair[0].1).collect()
-}
+const PAGES: [&str; 3] = ["docs/guarantees.md", "SECURITY.md", "etcd/docs/guarantees.md"];
 
 #[test]
 fn each_promise_has_a_test_and_each_named_promise_exists() {
-    let page = fs::read_to_string(root().join("docs/reference/promises.md")).expect("readable");
-    let promises = promises(&page);
+    let pages = PAGES.map(|page| fs::read_to_string(root().join(page)).expect("readable")).concat();
+    let promises: BTreeSet<&str> =
+        pages.lines().filter_map(|line| line.strip_prefix("### ")).collect();
     let mut untested = promises.clone();
     let mut paths = Vec::new();
     files_below(root(), ".rs", &mut paths);

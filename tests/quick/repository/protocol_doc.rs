@@ -81,7 +81,7 @@ fn billing() -> ClientName {
     ClientName::new(b"billing").expect("seven bytes")
 }
 
-/// Returns the id of the example snapshot in `docs/internals/formats.md`.
+/// Returns the id of the example snapshot in `crates/storage/src/snapshot_file/mod.rs`.
 fn snapshot() -> SnapshotId {
     SnapshotId { index: LogIndex(300), term: Term(4), bytes: 4117, checksum: 0xF3C9_8310 }
 }

@@ -73,7 +73,7 @@ fn contenders(client: &Client, count: usize) -> Result<()> {
     })
 }
 
-/// Promise: Cancellation in the Rust client.
+/// Promise: Cancellation.
 #[test]
 fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -110,7 +110,7 @@ fn lock_dropped_at_each_await_point_leaves_no_lease_key_or_waker() -> Result<()>
     Ok(())
 }
 
-/// Promise: Cancellation in the Rust client.
+/// Promise: Cancellation.
 #[test]
 fn dropped_writes_are_applied_at_most_once_and_block_no_later_write() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -147,7 +147,7 @@ fn waker_may_drop_its_future_and_the_last_client_inline() -> Result<()> {
     contenders(&cluster.client()?, 0)
 }
 
-/// Promise: Cancellation in the Rust client.
+/// Promise: Cancellation.
 #[test]
 fn blocking_lock_leaves_the_queue_at_its_deadline_or_when_cancelled() -> Result<()> {
     let cluster = bootstrapped(1)?;

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, free_ports};
+use kvstore_testkit::docs::check_generated;
 use kvstore_testkit::setup::{
     PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv,
     kv_client, run, stop,
@@ -307,39 +308,61 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     Ok(())
 }
 
-/// Returns each limit in the section "Limits of a node" of docs/reference/limits.md, with its value
-/// if that is a plain number.
-fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
-    let page = include_str!("../../../docs/reference/limits.md");
-    let section = page.split("\n## ").find(|section| section.starts_with("Limits of a node"));
-    let lines = section.unwrap_or_default().lines();
-    let rows = lines.filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    rows.map(|(name, rest)| {
-        let limit = rest.split(" |").next().unwrap_or_default();
-        (name, limit.replace(',', "").parse().ok())
-    })
-    .collect()
+/// Returns the limits in the status of a node that has `gibibytes` of memory.
+fn limits_with(gibibytes: u64) -> Result<BTreeMap<String, u64>> {
+    let cluster = bootstrapped_with(1, &["--max-memory-bytes", &(gibibytes << 30).to_string()])?;
+    kv(&cluster, 0, "put k v")?;
+    wait_for_quota(&cluster)?;
+    let status = kv(&cluster, 0, "--json status")?.json();
+    let mut limits = BTreeMap::new();
+    for (name, shown) in status["nodes"][0]["bounds"].as_object().context("no bounds")? {
+        let limit = shown["cap"].as_u64().context("no limit")?;
+        ensure!(shown["used"].as_u64().is_some_and(|used| used <= limit), "{name}: {shown}");
+        limits.insert(name.clone(), limit);
+    }
+    Ok(limits)
 }
 
+/// Returns the name and the last cell of each table row that starts with a name.
+fn named_rows(text: &str) -> BTreeMap<&str, &str> {
+    let rows = text.lines().filter_map(|line| {
+        let (name, cells) = line.strip_prefix("| `")?.split_once("` | ")?;
+        Some((name, cells.strip_suffix(" |")?.rsplit_once(" | ")?.1))
+    });
+    rows.collect()
+}
+
+/// Formats a limit with a comma between thousands, and in MiB if it is a whole number of those.
+fn format_limit(name: &str, limit: u64) -> String {
+    let is_mebibytes = name.ends_with("_bytes") && limit.is_multiple_of(1 << 20);
+    let (number, unit) = if is_mebibytes { (limit >> 20, " MiB") } else { (limit, "") };
+    let mut text = number.to_string();
+    for at in (1..=text.len().saturating_sub(3)).rev().step_by(3) {
+        text.insert(at, ',');
+    }
+    text + unit
+}
+
+/// The names and values in the generated table come from the status, and its last column is written
+/// by hand. The table after it has the limits that depend on more than the memory.
+///
 /// Promise: Resource limits.
 #[test]
 fn status_shows_each_documented_limit() -> Result<()> {
-    // The table has the limits of a node with plenty of memory.
-    let cluster = bootstrapped_with(1, &["--max-memory-bytes", &(64_u64 << 30).to_string()])?;
-    kv(&cluster, 0, "put k v")?;
-    let status = kv(&cluster, 0, "--json status")?.json();
-    let shown = status["nodes"][0]["bounds"].as_object().context("no bounds")?.clone();
-    let documented = documented_limits();
-    ensure!(documented.len() > 20, "{documented:?}");
-    let names: Vec<&str> = documented.keys().copied().collect();
-    let mut seen: Vec<&str> = shown.keys().map(String::as_str).collect();
-    seen.sort_unstable();
-    ensure!(seen == names, "the status has {seen:?}, the table {names:?}");
-    for (name, limit) in documented {
-        let used = shown[name]["used"].as_u64();
-        let shown = shown[name]["cap"].as_u64();
-        ensure!(used.is_some() && used <= shown, "{name}: {used:?} of {shown:?}");
-        ensure!(limit.is_none() || limit == shown, "{name}: {shown:?}, the table says {limit:?}");
+    let page = include_str!("../../../docs/reference/limits.md");
+    let (generated, variable) = page.split_once("<!-- end -->").context("no generated table")?;
+    let meanings = named_rows(generated);
+    let (mut small, large) = (limits_with(1)?, limits_with(64)?);
+    for name in named_rows(variable).into_keys() {
+        ensure!(small.remove(name).is_some(), "the status lacks {name}");
     }
+    let mut rows =
+        vec!["| Name | With 1 GiB | With 64 GiB | What it counts |\n|---|--:|--:|---|".to_owned()];
+    for (name, limit) in &small {
+        let meaning = meanings.get(name.as_str()).with_context(|| format!("no row for {name}"))?;
+        let [small, large] = [*limit, large[name]].map(|limit| format_limit(name, limit));
+        rows.push(format!("| `{name}` | {small} | {large} | {meaning} |"));
+    }
+    check_generated("docs/reference/limits.md", "limits", &rows.join("\n"));
     Ok(())
 }

@@ -30,6 +30,7 @@ fn on_terminal(cluster: &Cluster, words: &str) -> Result<Background> {
     Background::start(script)
 }
 
+/// Promise: Import and revert.
 #[test]
 fn revert_previews_needs_consent_and_refuses_after_a_later_change() -> Result<()> {
     check(
@@ -100,6 +101,7 @@ fn import_of_an_export_changes_nothing_in_any_encoding() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Import and revert.
 #[test]
 fn import_of_a_wrong_file_names_the_problem_and_changes_nothing() -> Result<()> {
     let cluster = bootstrapped(1)?;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports};
+use kvstore_testkit::docs::check_generated;
 use kvstore_testkit::setup::{
     PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop,
 };
@@ -144,18 +145,24 @@ impl Scrape {
         Ok(Self { text: text + "\n", types, samples })
     }
 
-    /// Returns the name, label and type of each metric family, in the format of the table in the
-    /// docs.
-    fn families(&self) -> BTreeSet<(String, String)> {
-        let family = |(name, kind): (&String, &String)| {
+    /// Returns the table in the docs, with the name, label, type and help of each metric family.
+    fn table(&self) -> String {
+        let helps: BTreeMap<&str, &str> = self
+            .text
+            .lines()
+            .filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '))
+            .collect();
+        let mut rows = vec!["| Metric | Type | Meaning |\n|---|---|---|\n".to_owned()];
+        for (name, kind) in &self.types {
             let suffix = if kind == "histogram" { "_sum" } else { "" };
             let begin = format!("{name}{suffix}");
             let sample =
                 self.samples.keys().find(|sample| sample.split('{').next() == Some(&begin));
             let label = sample.and_then(|sample| sample.split_once('{')?.1.split('=').next());
-            (name.clone() + &label.map_or_default(|label| format!("{{{label}}}")), kind.clone())
-        };
-        self.types.iter().map(family).collect()
+            let label = label.map_or_default(|label| format!("{{{label}}}"));
+            rows.push(format!("| `{name}{label}` | {kind} | {} |\n", helps[name.as_str()]));
+        }
+        rows.concat()
     }
 }
 
@@ -174,16 +181,7 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
     let cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     let first = Scrape::of(&cluster, 0)?;
-    let table = include_str!("../../../docs/reference/metrics.md");
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    let documented: BTreeSet<(String, String)> = rows
-        .map(|(name, rest)| (name.to_owned(), rest.split(" |").next().unwrap_or("").to_owned()))
-        .collect();
-    ensure!(
-        first.families() == documented,
-        "shown {:#?}, documented {documented:#?}",
-        first.families()
-    );
+    check_generated("docs/reference/metrics.md", "metrics", &first.table());
     promtool(&["check", "metrics"], &first.text)?;
 
     kv(&cluster, 0, "put k w")?;

@@ -43,6 +43,34 @@
 //! after the last record. The next record may overwrite it. Because the marker is in a separate
 //! page, damage to the last record's page does not destroy it. Since cluster version 5, its payload
 //! is the commit index (`u64`), and it is written again whenever that index rises.
+//!
+//! # Examples
+//!
+//! This is the header page of segment 1 (16 MiB) on node 2, whose incarnation (data directory id) is
+//! 1122334455667788, before the node has joined a cluster. All-zero lines are omitted.
+//!
+//! ```text
+//! 0000  4b 56 53 54 4c 4f 47 0a 09 00 00 00 00 00 00 00
+//! 0010  01 00 00 00 00 00 00 00 00 00 00 01 00 00 00 00
+//! 0020  02 00 00 00 00 00 00 00 88 77 66 55 44 33 22 11
+//! 0030  01 00 00 00 00 00 00 00 01 00 00 00 00 00 00 00
+//! 0040  01 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00
+//! 0ff0  00 00 00 00 00 00 00 00 00 00 00 00 5d a1 40 d8
+//! ```
+//!
+//! This is record 9, a batch at offset 4184 of the segment above, following a record with checksum
+//! aabbccdd. It holds a vote for node 3 (incarnation 48) in term 5, and the no-op entry that node 3
+//! appended as leader, with index 7, term 5 and timestamp 1000.
+//!
+//! ```text
+//! 0000  88 4d fc 37 dd cc bb aa 09 00 00 00 00 00 00 00
+//! 0010  08 00 00 00 00 00 00 00 48 00 00 00 55 ee bb c3
+//! 0020  02 00 00 00 00 00 00 00 01 05 00 00 00 00 00 00
+//! 0030  00 01 03 00 00 00 00 00 00 00 30 00 00 00 00 00
+//! 0040  00 00 00 00 00 00 00 01 00 00 00 21 00 00 00 07
+//! 0050  00 00 00 00 00 00 00 05 00 00 00 00 00 00 00 e8
+//! 0060  03 00 00 00 00 00 00 00 03 00 00 00 00 00 00 00
+//! ```
 
 use std::ops::Range;
 

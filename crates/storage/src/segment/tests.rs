@@ -45,7 +45,7 @@ fn example_record() -> Bytes {
     out.into_bytes()
 }
 
-/// Formats `bytes` as the hex dump in `docs/internals/formats.md`: 16 bytes per line, omitting
+/// Formats `bytes` as the hex dump in `mod.rs`: 16 bytes per line, omitting
 /// all-zero lines.
 pub(crate) fn hex_lines(bytes: &[u8]) -> Vec<String> {
     let lines = bytes.chunks(16).enumerate().filter(|(_, line)| line.iter().any(|byte| *byte != 0));
@@ -55,11 +55,11 @@ pub(crate) fn hex_lines(bytes: &[u8]) -> Vec<String> {
 
 #[test]
 fn header_and_record_match_the_documented_bytes() {
-    let documentation = include_str!("../../../../docs/internals/formats.md");
+    let documentation = include_str!("mod.rs");
     for example in [example_header().encode(), example_record()] {
         let lines = hex_lines(&example);
         let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();
-        assert_eq!(missing, 0, "docs/internals/formats.md must show\n{}", lines.join("\n"));
+        assert_eq!(missing, 0, "mod.rs must show\n{}", lines.join("\n"));
     }
 }
 

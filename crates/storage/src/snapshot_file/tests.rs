@@ -35,9 +35,9 @@ fn parse(slices: &[&[u8]]) -> Result<(Vec<Bytes>, Snapshot, SnapshotId), Snapsho
 #[test]
 fn snapshot_file_matches_the_documented_bytes() {
     let lines = hex_lines(&file(&[b"state"]));
-    let documentation = include_str!("../../../../docs/internals/formats.md");
+    let documentation = include_str!("mod.rs");
     let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();
-    assert_eq!(missing, 0, "docs/internals/formats.md must show\n{}", lines.join("\n"));
+    assert_eq!(missing, 0, "mod.rs must show\n{}", lines.join("\n"));
 }
 
 #[test]

@@ -224,6 +224,7 @@ fn automatic_history_keeps_ten_minutes_of_any_size_and_more_within_an_eighth_of_
     assert_eq!(world.state().oldest_revision(), Revision(21));
 }
 
+/// Promise: The older history.
 #[test]
 fn older_part_is_compacted_for_every_user_but_root() {
     let mut world = World::new(6);

@@ -341,10 +341,7 @@ fn series_have_the_types_labels_and_buckets_of_etcd() -> Result<()> {
         // Fast disks have two further buckets.
         shape.retain(|part| part != r#"le="0.00025""# && part != r#"le="0.0005""#);
         assert_eq!(Some(&*shape), theirs.get(name), "{name}");
-        assert!(
-            include_str!("../../../../docs/reference/metrics.md").contains(&format!("`{name}")),
-            "{name}"
-        );
+        assert!(include_str!("../../../docs/metrics.md").contains(&format!("`{name}")), "{name}");
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! A clone of a sole voter can elect itself, so its term and its log can overtake the original's.
 //! Each hello therefore names the latest voters that its sender knows to be committed, with their
 //! log index, and the receiver rejects a hello that contradicts its own committed log.
-//! `SECURITY.md` lists the clones that this does not detect.
+//! `docs/internals/security.md` lists the clones that this does not detect.
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason};

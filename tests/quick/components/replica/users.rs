@@ -845,6 +845,7 @@ fn hidden() -> ResponseBody {
     ResponseBody::Error(RequestError::Store(StoreError::Compacted { oldest: Revision(4) }))
 }
 
+/// Promise: The older history.
 #[test]
 fn only_root_reads_and_watches_the_older_part_of_the_history() {
     let mut world = closed_with_history();
