@@ -11,6 +11,8 @@
 //! messages, so neither log changes. If one side keeps a leader and the other has none, the nodes
 //! without a leader stop. A member that was put back to before cluster version 5 sends no lineage, so
 //! each received snapshot is checked too.
+//!
+//! A rejection carries only the last 256 terms, and none if either node runs release 0.5.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;
