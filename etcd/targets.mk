@@ -50,11 +50,12 @@ compare: shipped ## Compares throughput and failovers with etcd.
 	python3 etcd/benches/plot.py docs/plots/leader-kill.jsonl
 
 # Compares the Python package with etcd's clients for Python, on three members of each. It downloads
-# etcd. `make compare-python OPTIONS=--help` lists the options.
+# etcd. `make compare-python OPTIONS=--help` lists the options. -P keeps the source folder from
+# hiding the installed package.
 compare-python: shipped ## Compares the Python package with etcd's clients.
 	python/environment $(TARGET)/python-bench bench
 	$(TARGET)/python-bench/bin/pip install --quiet ./python
-	$(WITH_ETCD) $(TARGET)/python-bench/bin/python python/benchmark.py --programs $(TARGET)/dist $(OPTIONS)
+	$(WITH_ETCD) $(TARGET)/python-bench/bin/python -P python/benchmark.py --programs $(TARGET)/dist $(OPTIONS)
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
 # downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See etcd/docs/performance.md.
