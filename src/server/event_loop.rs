@@ -130,6 +130,7 @@ impl Server {
         if let Some(monitoring) = &mut self.housekeeping.monitoring {
             monitoring.report(now, &self.node);
         }
+        self.housekeeping.monitoring.take_if(|monitoring| monitoring.has_ended());
         self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kvstore_core::time::{Duration, Instant};
 
 use super::REPORT_PERIOD;
+use crate::server::config::Tenancy;
 use crate::server::node::Node;
 use crate::server::state::{Monitor, NodeState};
 use crate::verdict::State;
@@ -19,12 +20,19 @@ pub(in crate::server) struct Monitoring {
     state: NodeState,
     condition_at: Instant,
     pub(super) metrics_at: Instant,
+    tenancy: Tenancy,
 }
 
 impl Monitoring {
-    pub(in crate::server) fn new(monitor: Arc<dyn Monitor>) -> Self {
+    pub(in crate::server) fn new(monitor: Arc<dyn Monitor>, tenancy: Tenancy) -> Self {
         let state = NodeState::without_loop(State::NoLeader);
-        Self { monitor, state, condition_at: Instant::ZERO, metrics_at: Instant::ZERO }
+        Self { monitor, state, condition_at: Instant::ZERO, metrics_at: Instant::ZERO, tenancy }
+    }
+
+    /// Returns whether no further report is needed. The programs only wait until their node serves,
+    /// and rendering the metrics at each change of leader would delay their failover.
+    pub(in crate::server) fn has_ended(&self) -> bool {
+        self.tenancy == Tenancy::OwnProcess && self.state.is_serving
     }
 
     /// Reports what has changed in this turn.
