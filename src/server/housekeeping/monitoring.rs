@@ -5,7 +5,6 @@ use std::sync::Arc;
 use kvstore_core::time::{Duration, Instant};
 
 use super::REPORT_PERIOD;
-use crate::server::config::Tenancy;
 use crate::server::node::Node;
 use crate::server::state::{Monitor, NodeState};
 use crate::verdict::State;
@@ -20,19 +19,26 @@ pub(in crate::server) struct Monitoring {
     state: NodeState,
     condition_at: Instant,
     pub(super) metrics_at: Instant,
-    tenancy: Tenancy,
+    /// Whether the monitor only waits until the node serves, as the programs do. Rendering the
+    /// metrics at each change of leader would delay their failover.
+    is_until_serving: bool,
 }
 
 impl Monitoring {
-    pub(in crate::server) fn new(monitor: Arc<dyn Monitor>, tenancy: Tenancy) -> Self {
+    pub(in crate::server) fn new(monitor: Arc<dyn Monitor>, is_until_serving: bool) -> Self {
         let state = NodeState::without_loop(State::NoLeader);
-        Self { monitor, state, condition_at: Instant::ZERO, metrics_at: Instant::ZERO, tenancy }
+        Self {
+            monitor,
+            state,
+            condition_at: Instant::ZERO,
+            metrics_at: Instant::ZERO,
+            is_until_serving,
+        }
     }
 
-    /// Returns whether no further report is needed. The programs only wait until their node serves,
-    /// and rendering the metrics at each change of leader would delay their failover.
+    /// Returns whether no further report is needed.
     pub(in crate::server) fn has_ended(&self) -> bool {
-        self.tenancy == Tenancy::OwnProcess && self.state.is_serving
+        self.is_until_serving && self.state.is_serving
     }
 
     /// Reports what has changed in this turn.

@@ -62,7 +62,8 @@ impl Server {
             has_warned_of_clock: false,
             report_at: handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
-            monitoring: monitor.map(|monitor| Monitoring::new(monitor, config.tenancy)),
+            monitoring: monitor
+                .map(|monitor| Monitoring::new(monitor, config.tenancy == Tenancy::OwnProcess)),
         };
         let Ports { listeners, mut responder } = ports;
         let sockets = (listeners, &mut responder, poll.registry());
