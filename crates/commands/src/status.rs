@@ -181,12 +181,14 @@ impl<'a> ClusterStatus<'a> {
             (None, Err(why)) => return Some(format!("{address} is unreachable ({why})")),
         };
         let problem = if status.cluster.is_err() && !self.clusters.is_empty() {
-            let mut members = self.statuses().flat_map(|other| &other.members);
+            // A node without a cluster lists itself and its peers.
+            let in_cluster = self.statuses().filter(|other| other.cluster.is_ok());
+            let mut members = in_cluster.flat_map(|other| &other.members);
             if members.any(|member| member.id == status.id) {
                 "has an empty data directory and cannot rejoin until it is replaced and \
                  lists another member"
             } else {
-                "is not a member"
+                "is not a member: `kv_client member add` invites it"
             }
         } else if let Some((advertised, why)) = misdirected {
             &format!(

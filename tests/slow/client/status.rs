@@ -86,6 +86,21 @@ fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
 }
 
 #[test]
+fn status_advises_adding_an_empty_node_that_only_lists_itself() {
+    let outside = node(|status| {
+        status.cluster = Err("node 2 is in a cluster already".into());
+        (status.role, status.term, status.leader) = (RoleName::Follower, Term(0), None);
+        status.members = members(&[(1, "")]);
+    });
+    let restored = node(|status| {
+        (status.id, status.leader) = (NodeId(2), Some(NodeId(2)));
+        status.members = members(&[(2, "")]);
+    });
+    let (_, stdout, _) = line(&format!("{},{}", outside.address, restored.address), "status");
+    assert!(stdout.contains("node 1 is not a member: `kv_client member add`"), "{stdout}");
+}
+
+#[test]
 fn status_does_not_trust_an_emptied_node_that_responds_first() {
     let outside = node(|status| {
         status.cluster = Err("node 2 is in a cluster already".into());
