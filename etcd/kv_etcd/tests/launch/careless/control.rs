@@ -43,6 +43,9 @@ pub(super) enum Exception {
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
     /// `kv_etcd` may reject the flag, and the copy then exits.
     RejectedClone,
+    /// Two members are forced, and the first ignores the flag, for example because the second has a
+    /// newer log. It then needs to join the second's cluster. etcd obeys twice, and so splits.
+    IgnoredForce,
     /// Copies from before a removal have no leader, and wait for the removed voter, which may have
     /// writes that they have forgotten. In etcd, the copies vote without it, and keep those writes
     /// only if the removed member happens to lead once more.
@@ -83,6 +86,18 @@ impl Exception {
             let lists_removed = !oracle.listed_by(wanted).is_subset(wanted);
             (lacks_quorum && lists_removed).then_some(Self::RemovedVoter)
         }
+    }
+
+    /// Returns the exception that lets `machine` need a repair if it is one of those that have
+    /// `ignored` a force, while another of `wanted` has obeyed one.
+    pub(super) fn of_ignored_force(
+        machine: usize,
+        ignored: &Machines,
+        wanted: &Machines,
+        oracle: &Oracle,
+    ) -> Option<Self> {
+        let has_rival = (wanted - ignored).iter().any(|other| oracle.was_forced(*other));
+        (ignored.contains(&machine) && has_rival).then_some(Self::IgnoredForce)
     }
 
     /// Returns the exception that lets a forced copy of the intact `source` exit, while the

@@ -40,6 +40,8 @@ pub(super) struct Operator {
     /// Whether some files of etcd may be incomplete, which entitles the members to refuse the
     /// conversion.
     pub(super) was_etcd_killed: bool,
+    /// The machines that have ignored the flag that forces a new cluster.
+    pub(super) ignored_forces: Machines,
     /// The program under test.
     program: PathBuf,
     /// The machine whose peer address leads to [`CLONE`].
@@ -63,6 +65,7 @@ impl Operator {
             was_compared: false,
             has_used_etcd: false,
             was_etcd_killed: false,
+            ignored_forces: Machines::new(),
             program,
             displaced: None,
             snapshot: None,
@@ -455,6 +458,9 @@ impl Operator {
         let message = forced.message().unwrap_or_default();
         if must_act {
             bail!("{FORCE} has not made m{machine} a cluster of one: {message}");
+        }
+        if forced.ignores_force() {
+            self.ignored_forces.insert(machine);
         }
         if waits {
             self.supervised.remove(&machine);

@@ -100,7 +100,16 @@ impl Operator {
             && self.wanted.iter().any(|machine| self.fleet[*machine].has_etcd_files());
         for machine in worse.clone() {
             let exception =
-                Exception::of_repair(machine, &self.wanted, &self.oracle, is_converting);
+                Exception::of_repair(machine, &self.wanted, &self.oracle, is_converting).or_else(
+                    || {
+                        Exception::of_ignored_force(
+                            machine,
+                            &self.ignored_forces,
+                            &self.wanted,
+                            &self.oracle,
+                        )
+                    },
+                );
             if let Some(exception) = exception {
                 self.note(format!("  m{machine} may do worse than etcd: {exception:?}"));
                 worse.remove(&machine);
