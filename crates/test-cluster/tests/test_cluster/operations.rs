@@ -107,7 +107,9 @@ fn cluster_with_authentication_grows_loses_a_disk_and_is_restored() -> TestResul
     let secure = |options: NodeOptions| options.with_root_password_file(&password);
     let cluster = TestCluster::start_with(1, secure);
     let root = cluster.client_with(|options| options.with_user("root", "secret"));
-    root.put("key", "saved")?;
+    let first = root.put("key", "saved")?;
+    // A node publishes its state at the end of a turn, which can be after the reply has arrived.
+    let saved_bytes = cluster.wait_for_state(first.node, |state| state.used_bytes > 0).used_bytes;
     assert!(cluster.client().get("key").is_err());
     let [_, third] = [(); 2].map(|()| cluster.add_node(&root));
     let leader = cluster.leader();
@@ -115,8 +117,8 @@ fn cluster_with_authentication_grows_loses_a_disk_and_is_restored() -> TestResul
     cluster.replace_node(leader, &root);
     root.backup(&backup, BackupOptions::default())?;
     let last = root.put("key", "latest")?;
-    let used_bytes = cluster.wait_for_state(last.node, |state| state.is_serving).used_bytes;
-    cluster.wait_for_state(third, |state| state.used_bytes == used_bytes);
+    // The second value is one byte longer.
+    cluster.wait_for_state(third, |state| state.used_bytes == saved_bytes + 1);
     cluster.node_ids().into_iter().for_each(|id| cluster.kill(id));
 
     for (source, expected) in [(backup, "saved"), (cluster.directory(last.node), "latest")] {
