@@ -18,7 +18,7 @@ use super::{current_program, election};
 /// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
 /// The demo ignores stalls of the whole machine up to this length, because they are too short to
-/// cause an election or a client retry.
+/// cause an election while no client waits.
 const PAUSE: Duration = Duration::from_millis(75);
 
 /// The demo's cluster and the measurements taken so far.
@@ -46,10 +46,10 @@ pub(super) fn play() -> Result<()> {
     let mut quest = Quest { cluster, stalls: StallDetector::start(), failovers: Vec::new() };
     let first = quest.bootstrap()?;
     quest.write_three(first)?;
-    let leader = quest.kill_the_leader(first)?;
-    quest.read_all_from_the_follower(3 - first - leader)?;
+    let (killed, leader) = quest.kill_the_leader()?;
+    quest.read_all_from_the_follower(3 - killed - leader)?;
     quest.write_twice()?;
-    quest.bring_back(first, leader)?;
+    quest.bring_back(killed, leader)?;
     quest.stop_and_continue()?;
     let terminated = quest.terminate_the_leader()?;
     quest.coordinate(terminated)?;
@@ -114,8 +114,9 @@ impl Quest {
         seen(2, "three pairs written through the leader", "key1, key2, key3 acknowledged")
     }
 
-    fn kill_the_leader(&mut self, leader: usize) -> Result<usize> {
-        let next = self.fail_over(leader, Signal::KILL, "SIGKILL")?;
+    /// Returns the killed node and its successor.
+    fn kill_the_leader(&mut self) -> Result<(usize, usize)> {
+        let (leader, next) = self.fail_over(Signal::KILL, "SIGKILL")?;
         self.cluster.wait_for_exit(leader)?;
         seen(3, "the leader is killed", format_args!("SIGKILL to node {}", leader + 1))?;
         let Failover { struck, elected, .. } =
@@ -134,14 +135,17 @@ impl Quest {
         seen(4, what, format_args!("node {} elected after {:.1} ms", next + 1, millis(elected)))?;
         self.put_keys(next, &[4, 5])?;
         seen(5, "the new leader takes two more writes", "key4, key5 acknowledged")?;
-        Ok(next)
+        Ok((leader, next))
     }
 
     /// Sends `signal` to the leader while a client is connected, and measures the time until
-    /// another node wins the election, and until it acknowledges a write. Returns the new leader.
-    fn fail_over(&mut self, leader: usize, signal: Signal, what: &'static str) -> Result<usize> {
+    /// another node wins the election, and until it acknowledges a write. Returns the old leader and
+    /// the new one.
+    fn fail_over(&mut self, signal: Signal, what: &'static str) -> Result<(usize, usize)> {
         let client = self.cluster.client()?;
         client.put("connected", what)?;
+        // On a busy machine, a leader that kept any earlier call waiting may have been replaced.
+        let leader = self.cluster.wait_until_whole()?;
         let struck = Instant::now();
         let struck_on_wall_clock = SystemTime::now();
         self.cluster.signal(leader, signal)?;
@@ -163,29 +167,29 @@ impl Quest {
                  again",
             )?;
         self.failovers.push(Failover { what, struck, elected, first_write });
-        Ok(next)
+        Ok((leader, next))
     }
 
-    fn read_all_from_the_follower(&mut self, follower: usize) -> Result<()> {
+    fn read_all_from_the_follower(&self, follower: usize) -> Result<()> {
         self.check_all_keys(follower)?;
         let port = self.cluster.port(follower);
         let what = "all five keys read from the remaining follower";
         seen(6, what, format_args!("node {} answers on its own port {port}", follower + 1))
     }
 
-    fn check_all_keys(&mut self, node: usize) -> Result<()> {
+    fn check_all_keys(&self, node: usize) -> Result<()> {
+        let start = Instant::now();
         for number in 1..=5 {
-            // Repeat until `node` serves the read itself. Another node may serve it, because the
-            // client tries other nodes after 250 ms without a response.
-            while !self.responds_itself(node, number)? {}
+            // A client also asks another node if the first is a few milliseconds late.
+            while self.check_key(node, number)? != node {
+                ensure!(start.elapsed() < TIMEOUT, "node {} serves no reads", node + 1);
+            }
         }
         Ok(())
     }
 
-    /// Reads a key through `node` and checks its value. Returns whether that node served the read.
-    /// A response from another node is an error, unless the machine stalled during the read.
-    fn responds_itself(&mut self, node: usize, number: u32) -> Result<bool> {
-        let asked = Instant::now();
+    /// Reads a key through `node` and checks its value. Returns the node that served the read.
+    fn check_key(&self, node: usize, number: u32) -> Result<usize> {
         let expected = format!("value{number}");
         let reply = self.cluster.client_of(node)?.get(format!("key{number}"))?;
         ensure!(
@@ -193,11 +197,7 @@ impl Quest {
             "key{number} is {:?}",
             reply.value
         );
-        let is_same = place_of(reply.node)? == node;
-        if !is_same {
-            self.blame_the_machine(asked, &format!("node {} responded instead", reply.node))?;
-        }
-        Ok(is_same)
+        place_of(reply.node)
     }
 
     /// Sends the same write twice, with a different write to the same key in between. If the
@@ -245,8 +245,7 @@ impl Quest {
     }
 
     fn stop_and_continue(&mut self) -> Result<()> {
-        let leader = self.cluster.wait_until_whole()?;
-        self.fail_over(leader, Signal::STOP, "SIGSTOP")?;
+        let (leader, _) = self.fail_over(Signal::STOP, "SIGSTOP")?;
         let since = Instant::now();
         self.cluster.signal(leader, Signal::CONT)?;
         self.cluster.wait_for_line(leader, since, |line| line.contains("stepping down"))?;
@@ -260,8 +259,7 @@ impl Quest {
     /// Sends SIGTERM to the leader, and checks that it transfers leadership and exits cleanly.
     /// Returns the index of the node that has exited.
     fn terminate_the_leader(&mut self) -> Result<usize> {
-        let leader = self.cluster.wait_until_whole()?;
-        let next = self.fail_over(leader, Signal::TERM, "SIGTERM")?;
+        let (leader, next) = self.fail_over(Signal::TERM, "SIGTERM")?;
         let status = self.cluster.wait_for_exit(leader)?;
         ensure!(status.success(), "node {} exited with {status}", leader + 1);
         self.check_all_keys(next)?;
