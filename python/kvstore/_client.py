@@ -201,7 +201,8 @@ class _Client(Closable):
     ) -> Call[native.Lock]:
         """Wait in line for a lock, and raise LockTimeout after `wait`.
 
-        If this process dies, the lock is released after about `ttl`.
+        A `wait` of 0 takes the lock only if it is free. If this process dies, the lock is released
+        after about `ttl`.
         """
         return self._native.campaign(name, b"", ttl, wait)
 

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use kvstore::client::{
     AsyncClient, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
-    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, WatchOptions,
-    WriteId,
+    CredentialFiles, Deadline, Error, KeyRange, LeaseId, Options, Range, Revision, Sequence,
+    WatchOptions, WriteId,
 };
 use kvstore_protocol::address;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
@@ -196,6 +197,16 @@ impl Client {
         ttl: Seconds,
         wait: Option<Seconds>,
     ) -> Result<Call> {
+        // A deadline includes the round trips, so one of zero would miss even a free lock.
+        if wait.as_ref().is_some_and(|wait| wait.0.is_zero()) {
+            if !value.0.is_empty() {
+                return Err(PyValueError::new_err("a campaign needs a wait above 0 s").into());
+            }
+            return self.call(|client| async move {
+                let lock = client.try_lock(name, ttl.0).await?.ok_or(Error::LockTimedOut)?;
+                Ok(Lock::new(lock, client))
+            });
+        }
         self.call(|client| async move {
             let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
             Ok(Lock::new(client.campaign(name, value, ttl.0, &deadline).await?, client))

@@ -159,7 +159,7 @@ impl From<rust::Changes> for Changes {
     }
 }
 
-/// The contents of a mirror at one revision. It is read like a dict, and never changes.
+/// The contents of a mirror at one revision. It never changes, and has `[]`, `in` and `len`.
 #[pyclass(frozen, mapping, module = "kvstore")]
 pub(crate) struct Snapshot(pub(crate) rust::MirrorSnapshot);
 

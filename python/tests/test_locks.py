@@ -39,6 +39,13 @@ def test_loss_hides_no_other_exception(client: Client, key: str) -> None:
     assert "lock lost" in raised.value.__notes__[0]
 
 
+def test_wait_of_zero_takes_a_free_lock(client: Client, key: str) -> None:
+    with client.lock(key, wait=0), pytest.raises(kvstore.LockTimeout):
+        client.lock(key, wait=0)
+    with pytest.raises(ValueError, match="above 0 s"):
+        client.campaign(key, "address", wait=0)
+
+
 def test_dropping_a_lock_releases_it(client: Client, key: str) -> None:
     client.lock(key, ttl=3600)
     client.lock(key, wait=PATIENCE).close()
