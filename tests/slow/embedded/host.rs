@@ -12,7 +12,7 @@ use std::{env, fs, thread};
 use anyhow::{Result, ensure};
 use kvstore::{EmbeddedNode, NodeErrorKind, NodeOptions, NodeTls};
 use kvstore_testkit::certificates::certify;
-use kvstore_testkit::setup::{eventually, run};
+use kvstore_testkit::setup::eventually;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
@@ -30,11 +30,11 @@ pub(crate) fn in_child(launcher: &[&str], body: impl FnOnce() -> Result<()>) -> 
     let test = thread::current().name().expect("a test's thread has its name").to_owned();
     let words = [launcher, &[program.to_str().expect("UTF-8"), "--exact", "--nocapture", &test]];
     let words = words.concat();
-    let mut command = Command::new(words[0]);
-    command.args(&words[1..]).env(CHILD, "1");
-    let output = run(command, b"")?;
-    ensure!(output.status == 0 && output.text().contains("1 passed"), "{output:?}");
-    Ok(output.stderr)
+    // The child is a whole test, so only the test runner limits its time.
+    let output = Command::new(words[0]).args(&words[1..]).env(CHILD, "1").output()?;
+    let has_passed = String::from_utf8_lossy(&output.stdout).contains("1 passed");
+    ensure!(output.status.success() && has_passed, "{output:?}");
+    Ok(String::from_utf8_lossy_owned(output.stderr))
 }
 
 /// Calls `action` once, from the first log call on the thread called `name` after this one.
