@@ -144,7 +144,7 @@ impl Quest {
     fn fail_over(&mut self, signal: Signal, what: &'static str) -> Result<(usize, usize)> {
         let client = self.cluster.client()?;
         client.put("connected", what)?;
-        // On a busy machine, a leader that kept any earlier call waiting may have been replaced.
+        // Look up the leader only now, because on a busy machine a slow call can cause an election.
         let leader = self.cluster.wait_until_whole()?;
         let struck = Instant::now();
         let struck_on_wall_clock = SystemTime::now();

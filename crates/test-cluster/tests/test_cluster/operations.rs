@@ -117,7 +117,7 @@ fn cluster_with_authentication_grows_loses_a_disk_and_is_restored() -> TestResul
     cluster.replace_node(leader, &root);
     root.backup(&backup, BackupOptions::default())?;
     let last = root.put("key", "latest")?;
-    // The second value is one byte longer.
+    // The size shows that the third node has the last write: "latest" is a byte longer than "saved".
     cluster.wait_for_state(third, |state| state.used_bytes == saved_bytes + 1);
     cluster.node_ids().into_iter().for_each(|id| cluster.kill(id));
 

@@ -43,8 +43,9 @@ pub(super) enum Exception {
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
     /// `kv_etcd` may reject the flag, and the copy then exits.
     RejectedClone,
-    /// Two members are forced, and the first ignores the flag, for example because the second has a
-    /// newer log. It then needs to join the second's cluster. etcd obeys twice, and so splits.
+    /// Two members start with `--force-new-cluster`, and the first ignores it, for example because
+    /// the second has a newer log. The first must then join the second's cluster. In etcd both obey,
+    /// and so form two clusters.
     IgnoredForce,
     /// Copies from before a removal have no leader, and wait for the removed voter, which may have
     /// writes that they have forgotten. In etcd, the copies vote without it, and keep those writes
@@ -88,8 +89,9 @@ impl Exception {
         }
     }
 
-    /// Returns the exception that lets `machine` need a repair if it is one of those that have
-    /// `ignored` a force, while another of `wanted` has obeyed one.
+    /// Returns the exception that lets `machine` need a repair because it has ignored
+    /// `--force-new-cluster`, while another machine has obeyed that flag. `ignored` has the machines
+    /// that have ignored it, and `wanted` those that should be members.
     pub(super) fn of_ignored_force(
         machine: usize,
         ignored: &Machines,

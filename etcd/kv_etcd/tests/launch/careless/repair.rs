@@ -99,17 +99,9 @@ impl Operator {
         let is_converting = self.has_used_etcd
             && self.wanted.iter().any(|machine| self.fleet[*machine].has_etcd_files());
         for machine in worse.clone() {
-            let exception =
-                Exception::of_repair(machine, &self.wanted, &self.oracle, is_converting).or_else(
-                    || {
-                        Exception::of_ignored_force(
-                            machine,
-                            &self.ignored_forces,
-                            &self.wanted,
-                            &self.oracle,
-                        )
-                    },
-                );
+            let Self { wanted, oracle, ignored_forces, .. } = &*self;
+            let exception = Exception::of_repair(machine, wanted, oracle, is_converting)
+                .or_else(|| Exception::of_ignored_force(machine, ignored_forces, wanted, oracle));
             if let Some(exception) = exception {
                 self.note(format!("  m{machine} may do worse than etcd: {exception:?}"));
                 worse.remove(&machine);
