@@ -8,7 +8,17 @@ import weakref
 from collections.abc import Callable, Coroutine, Generator
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, overload
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    overload,
+)
 
 from ._errors import Error
 from ._native import Call, Wakeups
@@ -95,7 +105,7 @@ class opener(Generic[P, B, A]):
         begin: Callable[Concatenate[Any, P], Call[Any]],
     ) -> None:
         self.begin: Callable[..., Call[Any]] = begin
-        self._classes = blocking, awaitable
+        self.classes = blocking, awaitable
 
     @overload
     def __get__(self, instance: "Blocking", owner: object) -> Callable[P, B]: ...
@@ -105,27 +115,35 @@ class opener(Generic[P, B, A]):
         return self
 
     def blocking(self) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self._classes[0](self.begin(*args, **kwargs).wait())
+        return lambda *args, **kwargs: self.classes[0](self.begin(*args, **kwargs).wait())
 
     def awaitable(self) -> Callable[..., Any]:
-        return lambda *args, **kwargs: Opening(self.begin(*args, **kwargs), self._classes[1])
+        return lambda *args, **kwargs: Opening(self.begin(*args, **kwargs), self.classes[1])
 
 
 class opens(Generic[B, A]):
     """Decorates a method as an `opener`."""
 
     def __init__(self, blocking: Callable[[Any], B], awaitable: Callable[[Any], A]) -> None:
-        self._classes = blocking, awaitable
+        self.classes = blocking, awaitable
 
     def __call__(self, begin: Callable[Concatenate[Any, P], Call[Any]]) -> opener[P, B, A]:
-        return opener(*self._classes, begin)
+        return opener(*self.classes, begin)
 
 
 def _derive_methods(cls: type, *, is_blocking: bool) -> None:
     for name, member in inspect.getmembers_static(cls):
         if isinstance(member, operation | opener):
             method = member.blocking() if is_blocking else member.awaitable()
-            setattr(cls, name, functools.wraps(member.begin)(method))
+            method = functools.wraps(member.begin)(method)
+            # `help` must show what the caller gets, and not the call that yields it.
+            signature = inspect.signature(member.begin)
+            if isinstance(member, opener):
+                result = member.classes[0 if is_blocking else 1]
+            else:
+                [result] = get_args(signature.return_annotation)
+            vars(method)["__signature__"] = signature.replace(return_annotation=result)
+            setattr(cls, name, method)
 
 
 class Closable:

@@ -1,4 +1,4 @@
-"""A cluster of real nodes inside a test. pytest finds its fixture by itself.
+"""A cluster of real nodes inside a test. With pytest, it is the fixture `kvstore_cluster`.
 
 def test_write_survives_a_failover(kvstore_cluster):
     client = kvstore_cluster.client()
@@ -9,16 +9,13 @@ def test_write_survives_a_failover(kvstore_cluster):
 
 import socket
 import weakref
-from collections.abc import Iterator
-
-import pytest
 
 from . import _native as native
 from . import _process
 from ._calls import Blocking
 from ._client import AsyncClient, Client
 
-__all__ = ["Cluster", "kvstore_cluster"]
+__all__ = ["Cluster"]
 
 
 class Cluster(Blocking):
@@ -88,10 +85,3 @@ class Cluster(Blocking):
     def heal_clients(self) -> None:
         """Let the clients reach the nodes again."""
         self._native.act("heal_clients", 0).wait()
-
-
-@pytest.fixture
-def kvstore_cluster() -> Iterator[Cluster]:
-    """A new cluster of three nodes."""
-    with Cluster() as cluster:
-        yield cluster

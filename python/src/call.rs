@@ -57,7 +57,8 @@ impl Call {
             thread::Builder::new().name("kv-python".to_owned()).spawn(run).map_err(PyErr::from)?;
             // The test cluster reports its failures by panicking.
             receiver.await.expect("the thread always sends").unwrap_or_else(|panic| {
-                let message = panic.downcast_ref::<String>().map_or("a panic", String::as_str);
+                let literal = panic.downcast_ref::<&str>().copied().unwrap_or("a panic");
+                let message = panic.downcast_ref::<String>().map_or(literal, String::as_str);
                 Err(Failure::Other("failed", message.to_owned()))
             })
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvstore::client::{self as rust, Bytes, KeyRange, LeaseId, Relation, Revision};
 use pyo3::exceptions::{PyKeyError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyIterator, PyList, PyString};
+use pyo3::types::{PyBytes, PyDelta, PyIterator, PyList, PyString};
 
 /// A key or a value. It comes from `bytes`, or from `str` as UTF-8, and becomes `bytes`.
 #[derive(Clone, PartialEq)]
@@ -65,7 +65,8 @@ impl FromPyObject<'_, '_> for Seconds {
             Ok(seconds) => {
                 Err(PyValueError::new_err(format!("{seconds} is no duration: give 0 s or more")))
             }
-            Err(_) => object.extract().map(Self),
+            Err(_) if object.is_instance_of::<PyDelta>() => object.extract().map(Self),
+            Err(_) => Err(PyTypeError::new_err("a duration is a number of seconds or a timedelta")),
         }
     }
 }
@@ -147,6 +148,14 @@ pub(crate) struct Changes {
     events: Vec<Event>,
 }
 
+#[pymethods]
+impl Changes {
+    fn __repr__(&self) -> String {
+        let events: Vec<_> = self.events.iter().map(Event::__repr__).collect();
+        format!("Changes(revision={}, events=[{}])", self.revision, events.join(", "))
+    }
+}
+
 impl From<rust::Changes> for Changes {
     fn from(changes: rust::Changes) -> Self {
         let event = |event: rust::Event| Event {
@@ -159,7 +168,7 @@ impl From<rust::Changes> for Changes {
     }
 }
 
-/// The contents of a mirror at one revision. It never changes, and has `[]`, `in` and `len`.
+/// The contents of a mirror at one revision. It is read like a dict, and never changes.
 #[pyclass(frozen, mapping, module = "kvstore")]
 pub(crate) struct Snapshot(pub(crate) rust::MirrorSnapshot);
 
@@ -171,9 +180,20 @@ impl Snapshot {
         self.0.revision().0
     }
 
-    /// Return the value of `key`, or None if it does not exist.
-    fn get(&self, key: Data) -> Option<Data> {
-        self.0.get(key).map(|pair| Data(pair.value.clone()))
+    /// Return the value of `key`, or `default` if it does not exist.
+    #[pyo3(signature = (key, default = None))]
+    fn get<'py>(
+        &self,
+        py: Python<'py>,
+        key: Data,
+        default: Option<Bound<'py, PyAny>>,
+    ) -> Option<Bound<'py, PyAny>> {
+        self.0.get(key).map(|pair| PyBytes::new(py, &pair.value).into_any()).or(default)
+    }
+
+    /// Return all keys in order, each with its value.
+    fn items(&self) -> Vec<(Data, Data)> {
+        self.0.pairs().map(|pair| (Data(pair.key.clone()), Data(pair.value.clone()))).collect()
     }
 
     /// Return all keys in order.
@@ -187,7 +207,8 @@ impl Snapshot {
     }
 
     fn __getitem__(&self, key: Data) -> PyResult<Data> {
-        self.get(key.clone()).ok_or_else(|| PyKeyError::new_err(key.0.to_vec()))
+        let pair = self.0.get(&key.0).ok_or_else(|| PyKeyError::new_err(key.0.to_vec()))?;
+        Ok(Data(pair.value.clone()))
     }
 
     fn __contains__(&self, key: Data) -> bool {

@@ -82,6 +82,7 @@ def test_watch(client: Client, key: str) -> None:
         client.delete(f"{key}/a")
         put, [deleted] = next(watch), next(watch).events
         assert (put.revision, put.events[0].value) == (revision, b"1")
+        assert repr(put) == f"Changes(revision={revision}, events={put.events})"
         assert deleted.value is None and deleted.previous and deleted.previous.value == b"1"
     assert list(watch) == []
     assert next(client.watch(f"{key}/a", start=revision)).revision == revision
@@ -92,7 +93,8 @@ def test_mirror(client: Client, key: str) -> None:
         before = mirror.snapshot()
         after = mirror.wait_for_revision(client.put(key, "1"))
         assert (len(before), list(after), after[key]) == (0, [key.encode()], b"1")
-        assert dict(after) == {key.encode(): b"1"}
+        assert dict(after) == dict(after.items()) == {key.encode(): b"1"}
+        assert (after.get(key, 0), before.get(key, 0), before.get(key)) == (b"1", 0, None)
         assert mirror.wait_for_change(before, PATIENCE)
         assert mirror.wait_for_change(after, 0) is None
 
@@ -220,3 +222,8 @@ def test_node_logs_through_logging(tmp_path: Path, caplog: pytest.LogCaptureFixt
             pass
     logging.getLogger("kvstore").removeHandler(handler)
     assert record.levelno == logging.INFO
+
+
+def test_help_shows_the_results_of_calls(client: Client) -> None:
+    assert inspect.signature(client.get).return_annotation == bytes | None
+    assert inspect.signature(client.lock).return_annotation is kvstore.Lock
