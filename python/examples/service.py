@@ -13,5 +13,5 @@ while True:
                 if "config/stop" in config.snapshot():
                     raise SystemExit
                 print("invoice", client.add("invoices", 1), flush=True)
-    except kvstore.LockLost as error:
+    except (kvstore.LockLost, kvstore.Unavailable, kvstore.OutcomeUnknown) as error:
         print(error, flush=True)

@@ -1,9 +1,11 @@
 """The examples of the README and the manual, and the service."""
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 
-from conftest import Run, Servers, free_address
+import pytest
+from conftest import Program, Run, Servers, free_address
 
 from kvstore import Client
 
@@ -32,7 +34,7 @@ def test_examples_of_the_manual(run: Run, tmp_path: Path) -> None:
         "    test_write_survives_a_failover(cluster)\n"
     )
     output = run(f"os.chdir('{tmp_path}')\n{program}{failover}").finish()
-    assert output.splitlines() == ["b'shop/colour' b'blue'", "b'red'", "ticket 1"]
+    assert output.splitlines() == ["b'shop/colour' b'blue'", "b'red'", "ticket 1", "order 1"]
 
 
 def test_counter_of_the_service_is_exact_through_twelve_kills(
@@ -55,3 +57,31 @@ def test_counter_of_the_service_is_exact_through_twelve_kills(
     lines += service.finish().splitlines()
     invoices = [int(line.split()[1]) for line in lines if line.startswith("invoice")]
     assert invoices == list(range(1, int(client.get("invoices") or 0) + 1))
+
+
+@pytest.mark.slow
+def test_service_continues_after_an_outage(tmp_path: Path) -> None:
+    code = (PACKAGE / "examples/service.py").read_text()
+    servers = Servers(tmp_path)
+    run = Run(servers)
+    try:
+        servers.start(1, 2, 3)
+        service = run(code.replace("Client()", "Client(timeout=1)"))
+        wait_for_line(service, lambda line: line.startswith("invoice"))
+        for id in (2, 3):
+            servers.programs[id].kill()
+        # The second error is that of a campaign.
+        for _ in range(2):
+            wait_for_line(service, lambda line: not line.startswith("invoice"))
+        servers.start(2, 3)
+        wait_for_line(service, lambda line: line.startswith("invoice"))
+    finally:
+        for program in [*run.programs, *servers.programs.values()]:
+            program.kill()
+
+
+def wait_for_line(program: Program, is_wanted: Callable[[str], bool]) -> None:
+    for line in iter(program.line, ""):
+        if is_wanted(line):
+            return
+    raise AssertionError("the program has ended")

@@ -11,6 +11,7 @@ use kvstore_testkit::require_program;
 use kvstore_testkit::setup::{bootstrapped, run};
 use tempfile::TempDir;
 
+const MANUAL: &str = include_str!("../../../docs/use.md");
 /// The endpoints in the pages, which the tests replace with those of their cluster.
 const ENDPOINTS: &str = "127.0.0.1:9001,127.0.0.1:9002,127.0.0.1:9003";
 
@@ -41,7 +42,30 @@ fn scripts(page: &str) -> Vec<(String, String)> {
 
 #[test]
 fn commands_of_the_manual_print_what_it_shows() -> Result<()> {
-    run_page(include_str!("../../../docs/use.md"), 13)
+    run_page(MANUAL, 13)
+}
+
+#[test]
+fn cron_job_of_the_manual_counts_no_failure_as_a_result() -> Result<()> {
+    let (report, _) = MANUAL
+        .split("```bash\n")
+        .find_map(|block| block.split_once("export -f report"))
+        .context("the manual has no cron job")?;
+    let page = format!(
+        r#"```bash
+{report}
+KVSTORE_ENDPOINTS=:: report monday || echo "the check has failed"
+report monday >/dev/full || echo "the work has failed"
+report monday; report tuesday; report monday
+```
+```text
+the check has failed
+the work has failed
+writing the report for monday
+writing the report for tuesday
+```"#
+    );
+    run_page(&page, 1)
 }
 
 #[test]
