@@ -27,7 +27,10 @@ class _Held(Closable, Generic[H]):
 
     @operation
     def wait_lost(self, timeout: Duration | None = None) -> Call[bool]:
-        """Wait until it can no longer be relied on, and return whether that is so."""
+        """Wait until it can no longer be relied on, and return whether that is so.
+
+        A lock then stays lost. A lease is still renewed, and can recover after an outage.
+        """
         return self._native.wait_lost(timeout)
 
 
@@ -54,7 +57,10 @@ class _Lock(_Held[native.Lock]):
 
     @property
     def condition(self) -> Compare:
-        """A condition for a transaction, which is true only while this lock is held."""
+        """A condition for a transaction, which is true until the cluster releases this lock.
+
+        That can be after `is_lost` becomes true, but never after another caller has the lock.
+        """
         return self._native.condition
 
     @property

@@ -152,7 +152,7 @@ impl Lock {
         self.0.lease()
     }
 
-    /// Returns a condition that is true only while this lock is held. See
+    /// Returns a condition that is true until the cluster releases this lock. See
     /// [`AsyncLock::held_condition`].
     #[must_use]
     pub fn held_condition(&self) -> Compare {

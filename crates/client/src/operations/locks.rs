@@ -344,7 +344,8 @@ impl AsyncLock {
         self.lease.id()
     }
 
-    /// Returns a transaction condition that is true only while this lock is held.
+    /// Returns a transaction condition that is true until the cluster releases this lock. That can be
+    /// after [`is_lost`](Self::is_lost) returns `true`, but never after another caller has the lock.
     #[must_use]
     pub fn held_condition(&self) -> Compare {
         self.held_condition.clone()
