@@ -1,8 +1,10 @@
 //! Step 8: running out of file descriptors, and stopping.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::process::ExitStatus;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use rustix::process::{Resource, Signal};
 
@@ -81,7 +83,8 @@ fn accept_pause(server: &mut Server) -> Result {
             return Err(format!("{CROWDED}\n{seen}").into());
         }
         client.expect_error("hello").after(CROWDED)?;
-        thread::sleep(Duration::from_millis(10));
+        // The rounds must span far more than three of the server's attempts to accept.
+        thread::sleep(Duration::from_millis(30));
     }
     Ok(())
 }
@@ -89,11 +92,19 @@ fn accept_pause(server: &mut Server) -> Result {
 /// Returns whether the server's end of the connection has bytes in its receive buffer.
 fn has_unread_input(client: &Client) -> Result<bool> {
     let (server, client) = (client.stream.peer_addr()?.port(), client.stream.local_addr()?.port());
-    let has_port = |address: &str, port| address.ends_with(&format!(":{port:04X}"));
-    Ok(fs::read_to_string("/proc/net/tcp")?.lines().any(|line| {
-        matches!(line.split_whitespace().collect::<Vec<_>>()[..], [_, local, remote, _, queues, ..]
-            if has_port(local, server) && has_port(remote, client) && !queues.ends_with(":00000000"))
-    }))
+    let (server, client) = (format!(":{server:04X}"), format!(":{client:04X}"));
+    // The table can have thousands of lines, and the server's sleep must not end while it is read.
+    for line in BufReader::new(File::open("/proc/net/tcp")?).lines() {
+        let line = line?;
+        if line.contains(&client)
+            && let [_, local, remote, _, queues, ..] = Vec::from_iter(line.split_whitespace())[..]
+            && local.ends_with(&server)
+            && remote.ends_with(&client)
+        {
+            return Ok(!queues.ends_with(":00000000"));
+        }
+    }
+    Ok(false)
 }
 
 fn shutdown(server: &mut Server) -> Result {
