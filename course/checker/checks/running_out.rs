@@ -83,7 +83,8 @@ fn accept_pause(server: &mut Server) -> Result {
             return Err(format!("{CROWDED}\n{seen}").into());
         }
         client.expect_error("hello").after(CROWDED)?;
-        // The rounds must span far more than three of the server's attempts to accept.
+        // A faulty server sleeps only once per retry of `accept`, and the check must see three such
+        // sleeps. This pause makes the loop long enough to meet about ten.
         thread::sleep(Duration::from_millis(30));
     }
     Ok(())
@@ -93,7 +94,8 @@ fn accept_pause(server: &mut Server) -> Result {
 fn has_unread_input(client: &Client) -> Result<bool> {
     let (server, client) = (client.stream.peer_addr()?.port(), client.stream.local_addr()?.port());
     let (server, client) = (format!(":{server:04X}"), format!(":{client:04X}"));
-    // The table can have thousands of lines, and the server's sleep must not end while it is read.
+    // The caller needs the result before the server wakes up, and this file lists every TCP socket
+    // of the machine. So parse only the lines with the client's port, and stop at the match.
     for line in BufReader::new(File::open("/proc/net/tcp")?).lines() {
         let line = line?;
         if line.contains(&client)
