@@ -56,13 +56,13 @@ fn cron_job_of_the_manual_counts_no_failure_as_a_result() -> Result<()> {
 {report}
 KVSTORE_ENDPOINTS=:: report monday || echo "the check has failed"
 report monday >/dev/full || echo "the work has failed"
-report monday; report tuesday; report monday
+report monday; report mon; report monday
 ```
 ```text
 the check has failed
 the work has failed
 writing the report for monday
-writing the report for tuesday
+writing the report for mon
 ```"#
     );
     run_page(&page, 1)
