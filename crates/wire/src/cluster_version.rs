@@ -25,7 +25,7 @@ use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Never remove one, because
 /// every release opens the files of all earlier ones (`docs/reference/stability.md`).
-const VERSIONS: &[u32] = &[4, 5, 6];
+const VERSIONS: &[u32] = &[4, 5, 6, 7];
 
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

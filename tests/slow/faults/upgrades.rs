@@ -149,8 +149,7 @@ fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> 
     })
 }
 
-/// Followers of this build probe a leader of the previous release. They also prompt a follower of
-/// that release to probe, which it does not understand.
+/// Followers of each release probe a leader of the other one.
 #[test]
 fn mixed_cluster_replaces_a_frozen_leader_of_each_release_and_reads_on_followers() -> Result<()> {
     let write_and_read = |cluster: &Cluster, followers: [usize; 2], value: &str| -> Result<()> {
@@ -183,43 +182,44 @@ fn mixed_cluster_replaces_a_frozen_leader_of_each_release_and_reads_on_followers
 
 /// Promise: Rolling upgrades.
 #[test]
-fn new_rules_wait_until_an_upgrade_from_the_previous_release_raises_the_version() -> Result<()> {
+fn upgrade_from_the_previous_release_raises_the_version_and_keeps_the_earlier_rules() -> Result<()>
+{
     const OPTIONS: [&str; 6] = ["--upgrade-after-secs", "0", CALM[0], CALM[1], CALM[2], CALM[3]];
     let since = Instant::now();
     let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-rules") };
-    let check = |cluster: &Cluster, is_raised: bool| -> Result<()> {
+    let check = |cluster: &Cluster| -> Result<()> {
         for words in
             ["add count 1 --ttl 1h", "txn --if number(count)>0 --then get\tcount --else delete\tk"]
         {
             let ended = kv(cluster, 0, &format!("--json {words}"))?;
-            let expected = if is_raised { r#""ok":true"# } else { r#""unsupported""# };
-            ensure!(ended.text().contains(expected), "{ended:?}");
+            ensure!(ended.text().contains(r#""ok":true"#), "{ended:?}");
         }
         ensure!(kv(cluster, 0, "put leased old --ttl 1h")?.status == 0);
         ensure!(kv(cluster, 0, "cas leased old new")?.status == 0);
         for node in 0..3 {
             let pair = answered_by(cluster, node, "--json get leased")?;
-            ensure!(pair["lease"].is_string() == is_raised, "{pair}");
+            ensure!(pair["lease"].is_string(), "{pair}");
         }
         Ok(())
     };
     ScenarioConfig { program: previous_release, ..config }.play(|scenario| {
         for node in 0..3 {
-            check(&scenario.cluster, false)?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.6")?;
+            check(&scenario.cluster)?;
             switch_and_lead(scenario, node, &program())?;
         }
-        wait_for_member_list(&scenario.cluster, "Cluster version 0.6\n")?;
-        check(&scenario.cluster, true)?;
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.7\n")?;
+        check(&scenario.cluster)?;
         // A node that starts from a snapshot must know the rules too.
         switch_and_lead(scenario, 0, &program())?;
-        check(&scenario.cluster, true)?;
-        // Each check has written twice. Node 1 has led with this build at the earlier version too.
+        check(&scenario.cluster)?;
+        // Each of the five checks has written twice.
         for node in 0..3 {
             let client = client_of(&scenario.cluster, &[node], TIMEOUT)?;
             let entries = client.log(KeyRange::key("leased"), None)?.value.entries;
             let has_time = Vec::from_iter(entries.iter().map(|it| it.attribution.time().is_some()));
-            ensure!(has_time == [&[false; 6][..], &[true; 4]].concat(), "{entries:?}");
-            ensure!(!client.history()?.value.is_automatic);
+            ensure!(has_time == [true; 10], "{entries:?}");
+            ensure!(client.history()?.value.is_automatic);
         }
         check_previous_client(&scenario.cluster)?;
         check_no_quarantine(&mut scenario.cluster, since)
@@ -367,11 +367,11 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
             change_program(scenario, node, program)?;
             transfer_to(&scenario.cluster, node)?;
             let early = RawClient::connect(&scenario.cluster, node)?.raise_lease_limit_to_one()?;
-            let hint = if *program == new { "needs cluster version 0.7" } else { "does not know" };
+            let hint = if *program == new { "needs cluster version 0.8" } else { "does not know" };
             ensure_unsupported(&early, hint)?;
         }
         change_program(scenario, 2, &new)?;
-        wait_for_member_list(&scenario.cluster, "Cluster version 0.7\n")?;
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.8\n")?;
 
         let mut leader = RawClient::connect(&scenario.cluster, scenario.leader()?)?;
         let written = leader.raise_lease_limit_to_one()?;
@@ -383,7 +383,7 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
 
         leave(scenario, 0)?;
         let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
-        let hint = "the cluster version is 0.7, but this build supports at most 0.6";
+        let hint = "the cluster version is 0.8, but this build supports at most 0.7";
         ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
         scenario.cluster.start_as(0, command_of(&scenario.cluster, 0, &new))?;
         scenario.load.wait_for(50)?;
@@ -408,7 +408,7 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
             let again = if leader == last { &old } else { &new };
             scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
             change_program(scenario, last, &new)?;
-            wait_for_member_list(&scenario.cluster, "Cluster version 0.6; upgrading to 0.7 in")?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.7; upgrading to 0.8 in")?;
             scenario.load.wait_for(50)
         })?;
     }

@@ -216,7 +216,7 @@ fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
     newer.cluster_version = VersionRange::SUPPORTED.highest + 1;
     let unknown = Payload::Command(Bytes::from_static(b"\xff"));
     for (payload, hint) in
-        [(Payload::Configuration(newer), "install kvstore 0.7"), (unknown, "use the kvstore")]
+        [(Payload::Configuration(newer), "install kvstore 0.8"), (unknown, "use the kvstore")]
     {
         let entries = vec![Entry::new(LogIndex(2), Term(1), ClusterTime::ZERO, payload)];
         let prev_log_index = LogIndex(1);
