@@ -33,6 +33,9 @@
 //! | `OutcomeForgotten`, given | unknown | unknown |
 //! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
 //!
+//! Under a given id, an outage is always an unknown outcome, because an earlier call may have applied
+//! the write. A given ephemeral id proves such a call, so the right column then applies throughout.
+//!
 //! If the table says "unknown" while other attempts are in flight, the write waits for their
 //! responses, and then looks up the rejection in the table again. Otherwise a definite error from a
 //! slow leader would become an unknown outcome, merely because a follower had not yet redirected a

@@ -22,8 +22,8 @@ pub struct WriteId {
 /// The reason a client call failed.
 ///
 /// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request
-/// had no effect and never will. If the caller supplied the write's id, this covers only the
-/// attempts made by this call, not those of earlier calls with the same id.
+/// had no effect and never will. If the caller has chosen the write's id, a rejection covers only
+/// this call, and an outage is an unknown outcome.
 ///
 /// Later versions may add variants, so handle the rest with [`is_definite`](Self::is_definite) and
 /// [`is_transient`](Self::is_transient). The texts are for people, and may change. `{:?}`
@@ -289,8 +289,9 @@ pub enum UnknownReason {
          applied"
     )]
     OutcomeForgotten,
-    /// A retry was rejected with the given error, but an earlier attempt may have been applied.
-    #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
+    /// A retry failed with the given error, but an earlier attempt may have been applied. Under an id
+    /// from the caller, that attempt can belong to an earlier call.
+    #[error("an earlier attempt may have been applied, and a later one failed ({0})")]
     LaterRejection(Box<Error>),
     /// A node reported success, but with a result that does not match the request.
     #[error("a node sent a result that does not match the request")]
@@ -320,8 +321,8 @@ impl Error {
                 Rejection::Overflow => "overflow",
                 Rejection::Mismatch => "mismatch",
             },
-            // These two errors share one name, because scripts depend on it.
-            Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",
+            Self::Unreachable { .. } => "unreachable",
+            Self::OutOfResources { .. } => "out_of_resources",
             Self::Unauthenticated(_) => "unauthenticated",
             Self::NoLeader => "no_leader",
             Self::LeaderUnreachable { .. } => "leader_unreachable",
@@ -372,6 +373,9 @@ impl Error {
     /// [definite](Self::is_definite), or under the same id.
     #[must_use]
     pub fn is_transient(&self) -> bool {
+        if let Error::Unknown { reason: UnknownReason::LaterRejection(error), .. } = self {
+            return error.is_transient();
+        }
         matches!(
             self,
             Error::Unreachable { .. }
@@ -391,6 +395,24 @@ impl Error {
         Error::OutOfResources {
             os_error: cause.raw_os_error(),
             message: format!("cannot {action}: {cause}"),
+        }
+    }
+
+    /// Returns the error for the write `identity`, which an earlier call may have applied, after a
+    /// call has failed with `cause`. This is not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_doubt(identity: WriteId, cause: Self) -> Self {
+        let reason = UnknownReason::LaterRejection(Box::new(cause.into_cause()));
+        Error::Unknown { identity: Some(identity), reason, update: None }
+    }
+
+    /// Returns why a write has failed, for a caller that does not care whether it was applied.
+    pub(crate) fn into_cause(self) -> Self {
+        match self {
+            Error::Unknown { reason: UnknownReason::LaterRejection(cause), .. } => *cause,
+            Error::Unknown { .. } => Error::TimedOut,
+            error => error,
         }
     }
 

@@ -267,7 +267,8 @@ impl AsyncClient {
     ///
     /// If the same call with the same arguments was already applied under `id`, even by another
     /// process, it returns its original result and is not applied again. A different write fails
-    /// with [`Error::SequenceReused`].
+    /// with [`Error::SequenceReused`]. During an outage, the call fails with [`Error::Unknown`], even
+    /// if it has reached no node.
     ///
     /// [`lease`](Self::lease), locks and elections ignore `id`. They take several writes, and are
     /// safe to repeat without it, because the lease of a failed call is not renewed.

@@ -45,7 +45,13 @@ impl Runner<'_> {
             Some(identity) => self.grant_repeatably(identity, &key, ttl),
             None => self.client.grant_lease(ttl).map(|reply| reply.value),
         };
-        let lease = granted.map_err(|error| Failure::before("the key was not written", error))?;
+        let lease = granted.map_err(|error| match &identity {
+            // An earlier run under the same id may have written the key.
+            Some(identity) if error.is_transient() => {
+                Error::in_doubt(identity.clone(), error).into()
+            }
+            _ => Failure::before("the key was not written", error),
+        })?;
         let result = self.writer()?.put_with_lease(key, value, lease);
         // Revoke the lease only if this run has no write id. All runs with the same write id share
         // one lease, and another run may have attached the key to it, so a shared lease is left to

@@ -2,7 +2,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
-use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::types::{ClientId, NodeId, Revision};
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
@@ -240,7 +240,21 @@ impl Pending {
 
     /// Returns whether the call may have taken effect.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.asked.has_effect() && self.attempts.perhaps_applied()
+        // A caller can have an ephemeral id only from the error of a call that was in doubt.
+        let resumes_doubt = self.named_by == NamedBy::Caller
+            && matches!(self.identity, Some(WriteId { client: ClientId::Ephemeral { .. }, .. }));
+        resumes_doubt || self.asked.has_effect() && self.attempts.perhaps_applied()
+    }
+
+    /// Returns what the caller is told about `error`. Under the caller's id, an earlier call may have
+    /// applied the write, and an outage keeps this one from finding out.
+    pub(super) fn reported(&self, error: Error) -> Error {
+        let is_outage = error.is_transient() || matches!(error, Error::ClusterReplaced { .. });
+        if self.named_by == NamedBy::Caller && is_outage && error.is_definite() {
+            self.unknown(UnknownReason::LaterRejection(Box::new(error)))
+        } else {
+            error
+        }
     }
 
     /// Decides whether to retry or fail the call after `rejection`, given the call's other
@@ -265,7 +279,7 @@ impl Pending {
             && let RetryDecision::Fail(error) = self.judge(rejection)
         {
             error
-        } else if self.is_in_doubt() {
+        } else if self.asked.has_effect() && self.attempts.perhaps_applied() {
             self.unknown(UnknownReason::Deadline)
         } else {
             self.blocking_error(known).unwrap_or(Error::TimedOut)

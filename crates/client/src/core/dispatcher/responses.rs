@@ -299,6 +299,7 @@ impl Dispatcher {
 
     /// Ends a call that has been taken out of `calls`, and reports its result.
     pub(super) fn finish(&mut self, pending: &Pending, result: CallResult) {
+        let result = result.map_err(|error| pending.reported(error));
         self.release(pending, result.is_err());
         match (pending.slot, result.as_ref().err()) {
             (Some(slot), Some(Error::Unknown { .. })) if !self.keeps_unknown_writes => {

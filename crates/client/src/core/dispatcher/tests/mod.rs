@@ -118,7 +118,10 @@ impl Script {
 
     fn put_as(&mut self, name: &str, sequence: u64) {
         let client = ClientId::Named(ClientName::new(name.as_bytes()).unwrap());
-        let identity = WriteId { client, sequence: Sequence(sequence) };
+        self.put_under(WriteId { client, sequence: Sequence(sequence) });
+    }
+
+    fn put_under(&mut self, identity: WriteId) {
         let deadline = self.now + Duration::from_secs(5);
         self.dispatcher.begin_write(self.now, deadline, Self::operation(), Some(identity));
     }

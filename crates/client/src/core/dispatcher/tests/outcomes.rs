@@ -45,6 +45,35 @@ fn write_on_a_broken_connection_stays_unknown_after_rejections() {
     }
 }
 
+/// Promise: Accurate errors.
+#[test]
+fn outage_under_a_given_id_is_an_unknown_outcome_that_names_its_cause() {
+    let mut script = Script::new(&[A]);
+    script.put_as("billing", 7);
+    script.pull();
+    script.lost(A);
+    let error = script.error_at_deadline();
+    assert_matches!(&error, Error::Unknown { identity: Some(id), .. } if id.sequence.0 == 7);
+    assert!(error.is_transient() && error.to_string().contains("no node reachable"), "{error}");
+}
+
+/// Promise: Accurate errors.
+#[test]
+fn rejection_stays_unknown_only_under_the_id_of_an_unknown_outcome() {
+    let chosen = ClientId::Named(ClientName::new(b"billing").unwrap());
+    let from_an_error = ClientId::Ephemeral { born: ClusterTime(1), nonce: 2 };
+    for (client, is_definite) in [(chosen, true), (from_an_error, false)] {
+        let mut script = Script::new(&[A]);
+        script.put_under(WriteId { client, sequence: Sequence(1) });
+        script.pull();
+        script.server_hello(A);
+        script.pull();
+        script.rejected(A, RequestError::NoSpace("full".to_owned()));
+        script.pull();
+        assert_eq!(script.error().is_definite(), is_definite);
+    }
+}
+
 #[test]
 fn slow_rejection_is_definite_once_the_other_attempts_are_rejected_too() {
     let rejected_while_b_holds_an_attempt = || {
