@@ -153,7 +153,7 @@ fn transaction_returns_results_that_exceed_a_response() -> Result<()> {
     }
     let before = client.range(all(""))?.value.pairs;
     ensure!(client.txn(Txn::default().then(all("")))?.value.results[0].pairs() == before);
-    let delete = kvstore::client::DeleteRange::new(KeyRange::prefix("")).with_previous(true);
+    let delete = kvstore::client::DeleteRange::new(KeyRange::between("a", "e")).with_previous(true);
     let results = client.txn(Txn::default().then(delete).then(all("")))?.value.results;
     ensure!(results[0].pairs() == before && results[1].pairs().is_empty());
     Ok(())

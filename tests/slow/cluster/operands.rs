@@ -67,7 +67,7 @@ impl Trial<'_> {
 
     /// Leaves only these pairs in the store.
     fn reset(&self, pairs: &[(&[u8], &[u8])]) -> Result<()> {
-        self.client.txn(Txn::default().then(DeleteRange::new(KeyRange::prefix(""))))?;
+        self.client.delete_all()?;
         for (key, value) in pairs.iter().filter(|(key, _)| !key.is_empty()) {
             self.client.put(key, value)?;
         }

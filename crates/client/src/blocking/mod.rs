@@ -118,6 +118,8 @@ impl Client {
         fn range(range: Range) -> RangeResult;
         /// Deletes `keys`, and returns how many there were.
         fn delete_range(keys: KeyRange) -> u64;
+        /// Deletes every key in the store, and returns how many there were.
+        fn delete_all() -> u64;
         /// Runs `txn` atomically.
         fn txn(txn: Txn) -> TxnResult;
         /// Returns the changes that would store `pairs`, and with `prune` delete the other keys

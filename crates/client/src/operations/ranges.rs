@@ -9,7 +9,7 @@ use kvstore_core::time::millis;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
     DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
-    RequestBody, ResponseBody, StoreError, Txn,
+    RequestBody, ResponseBody, StoreError, Txn, TxnResult,
 };
 
 use super::steps::Steps;
@@ -71,14 +71,16 @@ impl AsyncClient {
     /// Deletes all keys in `keys` at one revision, and returns how many there were.
     ///
     /// # Errors
-    /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were
-    /// not.
+    /// [`Invalid`](crate::Rejection::Invalid) for an empty prefix. After [`Error::Unknown`] the keys
+    /// may have been deleted. After any other error they were not.
     pub async fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>> {
-        let reply = self.txn(Txn::default().then(DeleteRange::new(keys))).await?;
-        reply.try_map(|result| match result.results[..] {
-            [OpResult::Delete { deleted, .. }] => Some(deleted),
-            _ => None,
-        })
+        self.txn(Txn::default().then(DeleteRange::new(keys))).await?.try_map(deleted_keys)
+    }
+
+    /// Deletes every key in the store, like [`delete_range`](Self::delete_range).
+    pub async fn delete_all(&self) -> Result<Reply<u64>> {
+        let txn = Txn::default().then(DeleteRange::new(KeyRange::prefix("")));
+        self.run_txn(txn).await?.try_map(deleted_keys)
     }
 
     /// Drops the history below `revision`. Reads and watches can still start at `revision` itself.
@@ -119,6 +121,11 @@ impl AsyncClient {
     pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>> {
         Ok(self.write(Operation::SetHistoryLimit { max_bytes }).await?.map(|_| ()))
     }
+}
+
+/// Returns the result of a transaction that has only a delete.
+fn deleted_keys(TxnResult { results, .. }: TxnResult) -> Option<u64> {
+    if let [OpResult::Delete { deleted, .. }] = results[..] { Some(deleted) } else { None }
 }
 
 /// A stream of the pages of a range, from [`AsyncClient::scan`]. It ends after the first error.

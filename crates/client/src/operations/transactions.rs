@@ -1,9 +1,9 @@
 //! Transactions.
 
-use kvstore_protocol::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
+use kvstore_protocol::client::{KeyRange, Op, Operation, Outcome, ResponseBody, Txn, TxnResult};
 
 use super::AsyncClient;
-use crate::core::{Pager, Reply, Result};
+use crate::core::{Error, Pager, Rejection, Reply, Result};
 
 /// Transactions.
 impl AsyncClient {
@@ -34,8 +34,21 @@ impl AsyncClient {
     /// # Errors
     /// After [`Error::Unknown`](crate::Error::Unknown) the transaction may have been applied; retry
     /// it with [`Self::with_write_id`]. After [`Error::ResultsLost`](crate::Error::ResultsLost) it
-    /// was applied. After any other error no part of it was.
+    /// was applied. After any other error no part of it was. A delete by an empty prefix is
+    /// [`Invalid`](Rejection::Invalid).
     pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
+        txn.check_limits().map_err(Error::Store)?;
+        if deletes_everything(&txn) {
+            return Err(Rejection::Invalid.error(
+                "the prefix is empty: give one, or delete every key with `delete_all` (in the shell, \
+                 `delete --all`)",
+            ));
+        }
+        self.run_txn(txn).await
+    }
+
+    /// Runs `txn`, even if it deletes every key.
+    pub(super) async fn run_txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
         if !txn.is_read_only() || self.write_id.is_some() {
             let reply = self.write(Operation::Txn(txn)).await?;
             return reply.try_map(part!(Outcome::Txn(result) => result));
@@ -43,4 +56,13 @@ impl AsyncClient {
         let reply = self.read_all(Pager::read_only(txn), self.is_stale()).await?;
         reply.try_map(part!(ResponseBody::Txn(result) => result))
     }
+}
+
+/// Returns whether any branch of `txn` deletes by an empty prefix, which an unset variable produces.
+fn deletes_everything(txn: &Txn) -> bool {
+    txn.ops().any(|op| match op {
+        Op::Delete(delete) => delete.keys == KeyRange::prefix(""),
+        Op::Txn(nested) => deletes_everything(nested),
+        Op::Range(_) | Op::Put(_) => false,
+    })
 }

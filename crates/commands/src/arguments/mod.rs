@@ -98,10 +98,6 @@ impl CommandArguments {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 Some("cas takes KEY OLD NEW, or --absent KEY NEW")
             }
-            // An unset variable in a script must not widen the delete to the whole store.
-            ClientCommand::Delete { key: Some(key), prefix: true, .. } if key.is_empty() => {
-                Some("the prefix is empty: give one, or run `delete --all` to delete every key")
-            }
             ClientCommand::Delete { prefix: false, all: false, dry_run: true, .. } => {
                 Some("--dry-run needs --prefix or --all")
             }

@@ -24,9 +24,7 @@ use kvstore_client::unstable::{Admin, with_custom_contender_report};
 use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
-use kvstore_protocol::client::{
-    DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Range, Txn,
-};
+use kvstore_protocol::client::{KeyRange, MemberChange, Operation, Outcome, Range};
 use kvstore_wire::MAX_VALUE_BYTES;
 use serde_json::json;
 
@@ -130,7 +128,7 @@ impl Runner<'_> {
             }
             ClientCommand::Delete { key: Some(key), prefix: false, .. } => self.delete(key),
             ClientCommand::Delete { key, dry_run, .. } => {
-                self.delete_prefix(&key.clone().unwrap_or_default(), *dry_run)
+                self.delete_prefix(key.as_ref(), *dry_run)
             }
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
             ClientCommand::Add { key, amount, ttl } => self.add(key, *amount, *ttl),
@@ -351,8 +349,10 @@ impl Runner<'_> {
         }
     }
 
-    fn delete_prefix(&mut self, prefix: &OsString, is_dry_run: bool) -> Result<u8, Failure> {
-        let prefix = self.settings.name(prefix)?;
+    /// Deletes the keys with the prefix `given`, or every key without one.
+    fn delete_prefix(&mut self, given: Option<&OsString>, is_dry_run: bool) -> Result<u8, Failure> {
+        let prefix =
+            given.map(|prefix| self.settings.name(prefix)).transpose()?.unwrap_or_default();
         let keys = KeyRange::prefix(prefix.clone());
         if is_dry_run {
             let status = self.preview_delete(keys)?;
@@ -360,10 +360,10 @@ impl Runner<'_> {
             self.warn_of_final_delete(prefix)?;
             return Ok(status);
         }
-        let reply = self.writer()?.txn(Txn::default().then(DeleteRange::new(keys)))?;
-        let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
-            return Err(Error::unexpected_result().into());
-        };
+        let writer = self.writer()?;
+        let reply =
+            if given.is_some() { writer.delete_range(keys)? } else { writer.delete_all()? };
+        let deleted = reply.value;
         let words = format!("OK deleted={deleted}");
         let printed = self.output.print_result(&reply, json!({ "deleted": deleted }), words);
         let printed = printed.and_then(|()| self.output.flush());
