@@ -9,6 +9,7 @@ pub use crate::driver::{connection, system_random};
 pub use crate::operations::NodeView;
 pub use crate::shared::LocalNode;
 pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};
+use crate::{AsyncClient, AsyncMirror, Error, MirrorSnapshot};
 
 /// Returns `options` for a client of `node`, which runs in this process.
 #[must_use]
@@ -16,9 +17,24 @@ pub fn with_local_node(options: crate::Options, node: LocalNode) -> crate::Optio
     crate::Options { local_node: Some(node), ..options }
 }
 
-/// Returns `options` for a client that calls `report` with the key of each
-/// [custom](dispatcher::lock_name) contender that it waits for.
-#[must_use]
-pub fn with_custom_contender_report(options: crate::Options, report: fn(&[u8])) -> crate::Options {
-    crate::Options { on_custom_contender: Some(report), ..options }
+/// Returns the client that replaces `inherited` in the child of a fork. It has the same options, user
+/// and cluster, and its own connections and sessions, which the replacements of all clones share. The
+/// child must never use or drop `inherited`.
+///
+/// # Errors
+/// The same as [`AsyncClient::connect`].
+pub fn client_in_child(inherited: &AsyncClient) -> Result<AsyncClient, Error> {
+    inherited.in_child()
+}
+
+/// Returns the mirror that replaces `inherited` in the child of a fork, like [`client_in_child`]. It
+/// shows `last` until it has read its keys again.
+///
+/// # Errors
+/// The same as [`AsyncClient::connect`].
+pub fn mirror_in_child(
+    inherited: &AsyncMirror,
+    last: MirrorSnapshot,
+) -> Result<AsyncMirror, Error> {
+    inherited.in_child(last)
 }

@@ -59,6 +59,7 @@ pub fn run(
     settings: &ClientSettings,
     definition: fn() -> clap::Command,
 ) -> ExitCode {
+    output::print_notes();
     let command = &arguments.command;
     let mut output = Output::new(settings.json, settings.is_backup_to_stdout(command));
     output.unreachable_hint = settings.unreachable_hint();

@@ -393,10 +393,13 @@ impl StateMachine {
                     Err(error) => unchanged(Summary::Failed(error)),
                 }
             }
-            &Operation::RevokeLease { id } if self.leases.contains(id) => {
-                (Plan::end_lease(&self.leases, id), Summary::Done)
+            Operation::RevokeLease { id, held_key } if self.leases.contains(*id) => {
+                let is_held = |key: &Bytes| store.pair(key).is_some_and(|pair| pair.lease == *id);
+                let is_lost = held_key.as_ref().is_some_and(|key| !is_held(key));
+                let summary = if is_lost { Summary::NotFound } else { Summary::Done };
+                (Plan::end_lease(&self.leases, *id), summary)
             }
-            &Operation::RevokeLease { id } => {
+            &Operation::RevokeLease { id, .. } => {
                 unchanged(Summary::Failed(StoreError::LeaseNotFound(id)))
             }
             Operation::ChangeUsers(change) => match self.users.table.changed(change) {

@@ -44,7 +44,7 @@ impl StateMachine {
             Operation::Add { key, .. } => {
                 self.keyspace.store.pair(key).map_or(0, |pair| pair.value.len() as u64)
             }
-            Operation::RevokeLease { id } => self.estimate_lease_end(*id),
+            Operation::RevokeLease { id, .. } => self.estimate_lease_end(*id),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
             // A compaction is cheap: it takes logarithmic time, and another thread frees large
             // amounts of memory.

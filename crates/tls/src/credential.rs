@@ -117,6 +117,8 @@ pub(super) struct Shared {
     /// Why the files cannot be reloaded, or an empty string.
     pub(super) last_error: Mutex<String>,
     pub(super) sources: Mutex<Vec<Source>>,
+    /// The first contents and sources, which the child of a fork can read without a lock.
+    origin: (Arc<Loaded>, Vec<Source>),
     /// Ends the thread that reloads the files, by being dropped.
     pub(super) reloader: OnceLock<Sender<!>>,
 }
@@ -199,8 +201,7 @@ impl Credential {
             }
         }
         let credential = Self::new(loaded, sources)?;
-        reload::start(&credential, &threads)
-            .map_err(|error| CredentialError::new(format!("cannot start a thread: {error}")))?;
+        reload::start(&credential, &threads)?;
         Ok(credential)
     }
 
@@ -237,13 +238,30 @@ impl Credential {
         if role == Role::Node {
             loaded.check_local_eventually().map_err(CredentialError::new)?;
         }
-        let current = Mutex::new(Arc::new(loaded));
-        Ok(Self(Arc::new(Shared {
-            current,
+        Ok(Self::starting_with(Arc::new(loaded), sources))
+    }
+
+    fn starting_with(loaded: Arc<Loaded>, sources: Vec<Source>) -> Self {
+        Self(Arc::new(Shared {
+            origin: (Arc::clone(&loaded), sources.clone()),
+            current: Mutex::new(loaded),
             last_error: Mutex::default(),
             sources: Mutex::new(sources),
             reloader: OnceLock::new(),
-        })))
+        }))
+    }
+
+    /// Returns the credential that replaces this one in the child of a fork, with a thread of its own.
+    /// It works even if the child may no longer read the files, as after a change of its account.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot start.
+    pub fn in_child(&self) -> Result<Self, CredentialError> {
+        let (first, sources) = self.0.origin.clone();
+        let loaded = self.0.current.try_lock().map_or(first, |current| Arc::clone(&current));
+        let credential = Self::starting_with(loaded, sources);
+        reload::start(&credential, &ThreadGroup::default())?;
+        Ok(credential)
     }
 
     pub(super) fn loaded(&self) -> Arc<Loaded> {

@@ -35,6 +35,7 @@ pub fn generation() -> u64 {
 type Contents = Result<Vec<Vec<u8>>, CredentialError>;
 
 /// The files of one part of a credential.
+#[derive(Clone)]
 pub(super) struct Source {
     part: Part,
     paths: Vec<PathBuf>,
@@ -102,14 +103,14 @@ impl fmt::Debug for Source {
 }
 
 /// Starts the thread that reloads the files of `credential`, until its last clone is dropped.
-pub(super) fn start(credential: &Credential, threads: &ThreadGroup) -> io::Result<()> {
+pub(super) fn start(credential: &Credential, threads: &ThreadGroup) -> Result<(), CredentialError> {
     // Reload only regular files, because a pipe can be read only once.
     lock(&credential.0.sources).retain(|source| source.paths.iter().all(|path| path.is_file()));
     let shared = Arc::downgrade(&credential.0);
     let mut next_reminder = 0;
     let (reloader, dropped) = mpsc::channel();
     credential.0.reloader.get_or_init(|| reloader);
-    threads.spawn("tls-reload", move || {
+    let started = threads.spawn("tls-reload", move || {
         while dropped.recv_timeout(RELOAD_PERIOD) == Err(RecvTimeoutError::Timeout) {
             let Some(credential) = shared.upgrade().map(Credential) else { return };
             if unix_now() >= next_reminder {
@@ -118,7 +119,8 @@ pub(super) fn start(credential: &Credential, threads: &ThreadGroup) -> io::Resul
             }
             credential.reload();
         }
-    })
+    });
+    started.map_err(|error| CredentialError::new(format!("cannot start a thread: {error}")))
 }
 
 impl Credential {

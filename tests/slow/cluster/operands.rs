@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Client, DeleteRange, KeyRange, Txn};
+use kvstore::client::Client;
 use kvstore_cli::shell_word;
 use kvstore_local_cluster::Cluster;
 use kvstore_testkit::setup::{ProcessOutput, bootstrapped, run};

@@ -50,6 +50,11 @@ impl Client {
         AsyncClient::new(options, Mode::Blocking).map(Self)
     }
 
+    /// Ends the waits of this client and its clones. See [`AsyncClient::close`].
+    pub fn close(&self) {
+        self.0.close();
+    }
+
     /// Returns a clone that has this time limit for each call. See [`AsyncClient::with_timeout`].
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {

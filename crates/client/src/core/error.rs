@@ -167,13 +167,14 @@ pub enum Error {
         revision: Revision,
     },
     /// The key that held a lock, or a position in its queue, was deleted or its lease ended.
-    #[error("lock lost: its lease expired or was revoked, or its key was deleted")]
+    #[error("lock lost: its key was deleted, or its lease was revoked or not renewed in time")]
     LockLost,
-    /// The [deadline](crate::Deadline) passed before the lock was acquired.
-    #[error("the lock was not acquired before the deadline")]
+    /// Another contender was still ahead in the lock's queue at the [deadline](crate::Deadline).
+    #[error("the lock is held, and was not released in time")]
     LockTimedOut,
-    /// The wait for a lock was [cancelled](crate::Deadline::cancel).
-    #[error("the wait was cancelled")]
+    /// A wait was [cancelled](crate::Deadline::cancel), or its client was
+    /// [closed](crate::AsyncClient::close).
+    #[error("the wait was cancelled, or its client was closed")]
     Cancelled,
     /// A value was [read as text](crate::AsyncClient::get_text), but is not UTF-8.
     #[error("the value of \"{}\" is not UTF-8: read it as bytes", .key.escape_ascii())]

@@ -7,7 +7,6 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_files::{self as files, BackupWriter, ParentDirectory};
 use kvstore_net::is_exhausted;
@@ -177,17 +176,13 @@ impl AsyncClient {
         let their_result = Arc::clone(&result);
         let work = async move || {
             let save = async { Ok(client.save_backup(Destination::File(&path), &options).await) };
-            let saved = theirs.limit(&client, save, Error::TimedOut).await;
+            let saved = theirs.unless_cancelled(save).await;
             *their_result.lock().unwrap_or_else(PoisonError::into_inner) = saved.ok();
             drop(theirs);
         };
         let started = self.shared().spawn("kv-client-backup", work);
         started.map_err(|error| Error::out_of_resources("start a thread", &error))?;
-        let wait = async {
-            self.sleep_until(Instant::MAX).await;
-            Ok(())
-        };
-        _ = ours.limit(self, wait, Error::TimedOut).await;
+        _ = ours.unless_cancelled(std::future::pending::<crate::core::Result<()>>()).await;
         let saved = result.lock().unwrap_or_else(PoisonError::into_inner).take();
         saved.expect("the progress callback of the backup has panicked")
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use kvstore_core::time;
 use slab::Slab;
 
 use super::AsyncClient;
@@ -52,8 +53,8 @@ impl Deadline {
         Self { at: Some(instant), ..Self::never() }
     }
 
-    /// Returns a deadline `timeout` from now. The timeout must also cover the two writes that join
-    /// a lock's queue: granting a lease and creating a key.
+    /// Returns a deadline `timeout` from now. With a timeout of zero, a lock is taken only if it is
+    /// free.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "callers give deadlines on the system's clock")]
     pub fn after(timeout: Duration) -> Self {
@@ -69,30 +70,48 @@ impl Deadline {
         }
     }
 
-    /// Runs `work`, and drops it if the deadline comes first. Then fails with `timed_out`.
+    /// Returns the deadline's time on the clock of `client`.
+    pub(super) fn on_clock_of(&self, client: &AsyncClient) -> time::Instant {
+        self.at.map_or(time::Instant::MAX, |at| client.shared().lock().clock.to_client(at))
+    }
+
+    /// Runs `work`, and drops it if this deadline is cancelled first.
+    pub(super) async fn unless_cancelled<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
+        let subscription = Subscription { deadline: self, key };
+        let mut work = pin!(work);
+        poll_fn(|context| match subscription.replace(context.waker().clone()) {
+            Some(_) => work.as_mut().poll(context),
+            None => Poll::Ready(Err(Error::Cancelled)),
+        })
+        .await
+    }
+
+    /// Runs `work`, and drops it if this deadline is cancelled or `client` is closed first.
+    pub(super) async fn while_wanted<T>(
+        &self,
+        client: &AsyncClient,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        client.instance.closing.unless_cancelled(self.unless_cancelled(work)).await
+    }
+
+    /// Runs `work` like [`while_wanted`](Self::while_wanted), and also drops it at the deadline.
     pub(super) async fn limit<T>(
         &self,
         client: &AsyncClient,
         work: impl Future<Output = Result<T>>,
-        timed_out: Error,
     ) -> Result<T> {
-        let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
-        let subscription = Subscription { deadline: self, key };
-        let until = self.at.map_or(kvstore_core::time::Instant::MAX, |at| {
-            client.shared().lock().clock.to_client(at)
-        });
         let mut work = pin!(work);
-        let mut timer = pin!(client.sleep_until(until));
-        poll_fn(|context| {
-            if subscription.replace(context.waker().clone()).is_none() {
-                Poll::Ready(Err(Error::Cancelled))
-            } else if timer.as_mut().poll(context).is_ready() {
-                Poll::Ready(Err(timed_out.clone()))
-            } else {
-                work.as_mut().poll(context)
-            }
-        })
-        .await
+        let mut timer = pin!(client.sleep_until(self.on_clock_of(client)));
+        let first = poll_fn(|context| match timer.as_mut().poll(context) {
+            Poll::Ready(()) => Poll::Ready(Err(Error::TimedOut)),
+            Poll::Pending => work.as_mut().poll(context),
+        });
+        self.while_wanted(client, first).await
     }
 
     fn wakers(&self) -> MutexGuard<'_, Option<Slab<Waker>>> {

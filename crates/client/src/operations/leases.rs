@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use kvstore_core::time;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
@@ -12,7 +13,7 @@ use kvstore_protocol::client::{
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;
 use crate::core::leases::LeaseStatus;
-use crate::core::{Error, Pager, Reply, Result};
+use crate::core::{Error, Pager, Rejection, Reply, Result};
 use crate::driver::check::check_operation;
 use crate::driver::system_random;
 use crate::shared::State;
@@ -61,7 +62,7 @@ impl AsyncClient {
     /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has already expired or was
     /// revoked.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>> {
-        Ok(self.write(Operation::RevokeLease { id }).await?.map(|_| ()))
+        Ok(self.write(Operation::revoke_lease(id)).await?.map(|_| ()))
     }
 
     /// Returns the TTL and remaining time of a lease, or `None` if it does not exist. With `keys`,
@@ -93,7 +94,8 @@ impl AsyncClient {
     /// ```
     ///
     /// # Errors
-    /// The same as [`AsyncClient::grant_lease`].
+    /// The same as [`AsyncClient::grant_lease`]. The outcome is never unknown, because a lease that
+    /// the caller has not received is not renewed.
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease> {
         let client = self.for_coordination();
         let grant = grant(rising_lease_id(), ttl);
@@ -101,7 +103,7 @@ impl AsyncClient {
             .begin(|driver, now, deadline| driver.write(now, deadline, grant.clone(), None))?;
         granting.outlives_future = true;
         let sent = granting.began;
-        let reply = client.finish_write(granting, &grant).await?;
+        let reply = client.finish_write(granting, &grant).await.map_err(Error::into_cause)?;
         let id = reply.try_map(part!(Outcome::LeaseGranted { id, .. } => id))?.value;
         Ok(client.keep_lease(id, ttl, sent))
     }
@@ -251,15 +253,53 @@ impl AsyncLease {
         }
     }
 
-    /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result.
+    /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result. It
+    /// also succeeds if the lease has already ended.
     ///
     /// # Errors
-    /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in
-    /// any case.
-    pub async fn revoke(mut self) -> Result<()> {
+    /// Any error of a write. The lease is no longer renewed, so it expires in any case.
+    pub async fn revoke(self) -> Result<()> {
+        self.end(None).await.map(drop)
+    }
+
+    /// Revokes the lease. Returns whether it had lasted until then, and still had `held_key`.
+    pub(super) async fn end(mut self, held_key: Option<Bytes>) -> Result<bool> {
+        self.disarm();
+        let mut result = self.client.write(Operation::RevokeLease { id: self.id, held_key }).await;
+        // Before cluster version 7, a revocation cannot ask for a key.
+        if let Err(error) = &result
+            && let Error::Rejected { reason: Rejection::Unsupported, .. } =
+                error.clone().into_cause()
+        {
+            result = self.client.write(Operation::revoke_lease(self.id)).await;
+        }
+        match result {
+            Ok(reply) => Ok(reply.value == Outcome::Done),
+            Err(Error::Store(StoreError::LeaseNotFound(_)) | Error::ClusterReplaced { .. }) => {
+                Ok(false)
+            }
+            // The lease is consumed, so there is no call to repeat under the write's id.
+            Err(Error::Unknown { reason, .. }) => {
+                Err(Error::Unknown { identity: None, reason, update: None })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Revokes the lease, and waits at most `timeout` for the cluster. After a failure, the
+    /// revocation continues in the background.
+    pub(super) async fn end_within(mut self, timeout: Duration) -> Result<()> {
+        match self.client.with_timeout(timeout).revoke_lease(self.id).await {
+            Ok(_) | Err(Error::Store(StoreError::LeaseNotFound(_))) => self.disarm(),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Stops the renewals, and keeps the destructor from revoking the lease.
+    fn disarm(&mut self) {
         self.is_ended = true;
         self.client.shared().update(|state| state.driver.dispatcher.forget_lease(self.renewal));
-        self.client.revoke_lease(self.id).await.map(drop)
     }
 
     pub(super) fn is_renewed_by(&self, client: &AsyncClient) -> bool {

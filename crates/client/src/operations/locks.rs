@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_protocol::client::{Compare, StoreError, TxnResult};
+use kvstore_protocol::client::{Compare, TxnResult};
 
 use super::leases::{AsyncLease, rising_lease_id};
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{CallId, LockLoss, LockRequest, Standing};
+use crate::core::dispatcher::{CallId, LockLoss, LockRequest, PAUSE_MAX, Standing};
 use crate::core::{Error, Rejection, Reply, Result};
 use crate::shared::State;
 
-/// The time limit of a wait that only its [`Deadline`] ends.
-const NEVER: time::Instant = time::Instant::MAX;
+/// How much longer than joining the queue a waiter may take to leave it, so that an outage delays
+/// its error only briefly.
+const LEAVING_MARGIN: Duration = Duration::from_secs(1);
 
 /// Locks and elections.
 impl AsyncClient {
@@ -39,12 +40,14 @@ impl AsyncClient {
     /// The contenders are the keys under `name/` that have a lease and no further slash. So `jobs`
     /// and `jobs/daily` are separate locks, but a service that registers as `jobs/1` blocks `jobs`.
     ///
+    /// The call always makes one whole attempt, which can outlast `deadline`, so it gets a lock that
+    /// is free. Once it is in the queue, it waits through outages, and joins again if its lease ends.
+    ///
     /// # Errors
-    /// Fails like any write if the client cannot join the queue within the timeout. After joining,
-    /// the call waits through outages, and fails with [`Error::LockLost`] if its lease ends first.
-    /// It fails with [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`] if
-    /// `deadline` is cancelled. In those two cases, and if the future is dropped, the client leaves
-    /// the queue in the background.
+    /// [`Error::LockTimedOut`] if another contender is still ahead at `deadline`, and the error of
+    /// the outage if the cluster cannot confirm that. [`Error::Cancelled`] if `deadline` is cancelled
+    /// or the client is [closed](Self::close). Otherwise, the error of a write, whose outcome is never
+    /// unknown. After any error, and if the future is dropped, the client leaves the queue.
     pub async fn lock(
         &self,
         name: impl AsRef<[u8]>,
@@ -54,40 +57,17 @@ impl AsyncClient {
         self.campaign(name, "", ttl, deadline).await
     }
 
-    /// Takes the lock `name` if it is free, and returns `None` if it is held.
-    ///
-    /// The attempt ends within the client's timeout, even during an outage. Leaving the queue after
-    /// an unsuccessful attempt is a separate write, which can take one more timeout.
-    ///
-    /// # Errors
-    /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or
-    /// more, and the lease could not be renewed in time.
+    /// Takes the lock `name` if it is free, and returns `None` if it is held. This is
+    /// [`lock`](Self::lock) with a deadline that has passed.
     pub async fn try_lock(
         &self,
         name: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<Option<AsyncLock>> {
-        let prefix = prefix_of(name.as_ref())?;
-        let until = self.now() + self.timeout;
-        let (id, joined) = AsyncLock::join_with_new_lease(self, ttl, prefix, b"").await?;
-        let result = match joined {
-            Ok(lock) => {
-                let has_joined = |standing: &Standing| *standing != Standing::Joining;
-                if lock.queued.wait(until, has_joined).await == Some(Standing::Queued) {
-                    _ = lock.release().await;
-                    return Ok(None);
-                }
-                lock.wait(until).await
-            }
-            Err(error) if error.is_definite() => return Err(error),
-            Err(error) => Err(error),
-        };
-        // Await the revocation, like the release above, so that the next `try_lock` does not find
-        // this attempt's key in the queue.
-        if result.is_err() {
-            _ = self.for_coordination().revoke_lease(id).await;
+        match self.lock(name, ttl, &Deadline::after(Duration::ZERO)).await {
+            Err(Error::LockTimedOut) => Ok(None),
+            result => result.map(Some),
         }
-        result.map(Some)
     }
 
     /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also
@@ -99,21 +79,34 @@ impl AsyncClient {
         ttl: Duration,
         deadline: &Deadline,
     ) -> Result<AsyncLock> {
-        let prefix = prefix_of(name.as_ref())?;
-        let value = value.as_ref();
-        let acquire = async {
-            let (_, joined) = AsyncLock::join_with_new_lease(self, ttl, prefix, value).await?;
-            joined?.wait(NEVER).await
-        };
-        deadline.limit(self, acquire, Error::LockTimedOut).await
+        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        let until = deadline.on_clock_of(self);
+        let mut has_queued = false;
+        loop {
+            let is_last = until <= self.now();
+            let join = AsyncLock::join_with_new_lease(self, ttl, prefix.clone(), value);
+            match self.contend(join, deadline).await {
+                // The cluster is so slow that the lease ends within one attempt.
+                Err(Error::LockLost) if is_last => return Err(Error::TimedOut),
+                Err(Error::LockLost) => {
+                    log::warn!("the lease ended while waiting; joining the queue again");
+                    has_queued = true;
+                }
+                Err(error) if has_queued && error.is_transient() && self.now() < until => {
+                    self.sleep_until(self.now() + PAUSE_MAX).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Does the same as [`AsyncClient::campaign`] with an existing lease, which ends when the lock
     /// is released. Other keys of that lease therefore exist only until then.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the
-    /// same as [`AsyncClient::lock`].
+    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it.
+    /// [`Error::LockLost`] if the lease ends during the wait. Otherwise the same as
+    /// [`AsyncClient::lock`].
     pub async fn campaign_with(
         &self,
         lease: AsyncLease,
@@ -122,10 +115,30 @@ impl AsyncClient {
         deadline: &Deadline,
     ) -> Result<AsyncLock> {
         let prefix = prefix_of(name.as_ref())?;
-        let value = value.as_ref();
-        let acquire =
-            async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await };
-        deadline.limit(self, acquire, Error::LockTimedOut).await
+        self.contend(AsyncLock::join(self, lease, prefix, value.as_ref()), deadline).await
+    }
+
+    /// Joins a queue with `join`, and waits there for the lock. Leaves the queue before it fails, so
+    /// that the caller can exit or try again without leaving a key in the way.
+    async fn contend(
+        &self,
+        join: impl Future<Output = Result<AsyncLock>>,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock> {
+        let (began, until) = (self.now(), deadline.on_clock_of(self));
+        let lock = deadline.while_wanted(self, join).await.map_err(Error::into_cause)?;
+        let joined = self.now();
+        let turn = lock.queued.wait_for_turn(until, until.max(began + self.timeout));
+        let Err(error) = deadline.while_wanted(self, turn).await else { return Ok(lock) };
+        drop(lock.queued);
+        let timeout = self.timeout.min(LEAVING_MARGIN + 2 * joined.since(began));
+        match (error, lock.lease.end_within(timeout).await) {
+            // The contender ahead was seen before the outage, and may have left since.
+            (Error::LockTimedOut, Err(outage)) if outage.is_transient() && joined < until => {
+                Err(outage.into_cause())
+            }
+            (error, _) => Err(error),
+        }
     }
 }
 
@@ -146,32 +159,49 @@ struct Queued {
 }
 
 impl Queued {
+    /// Waits until the lock is held. It waits for another contender until `until`, and for the
+    /// cluster until `attempt_ends`.
+    async fn wait_for_turn(&self, until: time::Instant, attempt_ends: time::Instant) -> Result<()> {
+        let has_joined = |standing: &Standing| *standing != Standing::Joining;
+        self.wait(attempt_ends, has_joined).await.ok_or(Error::TimedOut)?;
+        let is_first = |standing: &Standing| *standing != Standing::Queued;
+        self.wait(until, is_first).await.ok_or(Error::LockTimedOut)?;
+        let has_ended =
+            |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
+        match self.wait(attempt_ends.max(until + LEAVING_MARGIN), has_ended).await {
+            Some(Standing::Lost(loss)) => Err(loss.into()),
+            Some(_) => Ok(()),
+            None => Err(Error::TimedOut),
+        }
+    }
+
     /// Waits until the contender's standing satisfies `is_wanted`, or returns `None` at `until`.
-    /// Reports each custom contender that it finds ahead meanwhile.
+    /// Logs each custom contender that it finds ahead meanwhile.
     async fn wait(
         &self,
         until: time::Instant,
         is_wanted: fn(&Standing) -> bool,
     ) -> Option<Standing> {
-        let mut reported = None;
         loop {
             let check = |state: &mut State| {
                 let contender = state.contender(self.id);
-                let custom_key =
-                    contender.custom_key().filter(|key| reported.as_ref() != Some(*key));
+                let custom_key = contender.take_new_custom_key();
                 let standing = contender.standing();
                 (custom_key.is_some() || is_wanted(standing))
-                    .then(|| (standing.clone(), custom_key.cloned()))
+                    .then(|| (standing.clone(), custom_key))
             };
             let (standing, custom_key) =
                 self.client.shared().wait(&[self.id, self.renewal], until, check).await?;
-            if let Some((key, report)) = custom_key.as_ref().zip(self.client.on_custom_contender) {
-                report(key);
+            if let Some(key) = custom_key {
+                log::warn!(
+                    "the key \"{}\" is ahead in the queue, because it has a lease. If it is not meant \
+                     to contend, choose another name for the lock or election",
+                    key.escape_ascii()
+                );
             }
             if is_wanted(&standing) {
                 return Some(standing);
             }
-            reported = custom_key;
         }
     }
 }
@@ -203,8 +233,8 @@ pub struct AsyncLock {
 }
 
 impl AsyncLock {
-    /// Creates a key at the end of the lock's queue. The returned lock is not held until
-    /// [`wait`](Self::wait) succeeds.
+    /// Creates a key at the end of the lock's queue. The returned lock is not held until its
+    /// [turn](Queued::wait_for_turn).
     async fn join(
         client: &AsyncClient,
         lease: AsyncLease,
@@ -220,19 +250,25 @@ impl AsyncLock {
         Self::of_reply(client, lease, request, &reply)
     }
 
-    /// Grants a lease, and joins the queue with it. Fails if the grant does, and otherwise returns
-    /// the lease's id with the result of joining.
+    /// Grants a lease, and joins the queue with it.
     async fn join_with_new_lease(
         client: &AsyncClient,
         ttl: Duration,
         prefix: Bytes,
         value: &[u8],
-    ) -> Result<(LeaseId, Result<Self>)> {
+    ) -> Result<Self> {
         // The client picks the id, so that it need not wait for the grant to name the key.
         let id = rising_lease_id();
         let request = LockRequest::new(prefix, id);
         let (lease, reply) = client.lease_with_txn(id, ttl, request.txn(copy(value))).await?;
-        Ok((id, reply.and_then(|reply| Self::of_reply(client, lease, request, &reply))))
+        match reply {
+            // The key may exist, and the caller's next attempt must not find it in the queue.
+            Err(error) if !error.is_definite() => {
+                _ = lease.end_within(client.timeout.min(LEAVING_MARGIN)).await;
+                Err(error)
+            }
+            reply => Self::of_reply(client, lease, request, &reply?),
+        }
     }
 
     fn of_reply(
@@ -250,17 +286,6 @@ impl AsyncLock {
         })?;
         let queued = Queued { client: client.clone(), id, renewal };
         Ok(Self { queued, lease, key, token: reply.revision, held_condition })
-    }
-
-    /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
-    async fn wait(self, until: time::Instant) -> Result<Self> {
-        let has_ended =
-            |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
-        match self.queued.wait(until, has_ended).await {
-            Some(Standing::Lost(loss)) => Err(loss.into()),
-            Some(_) => Ok(self),
-            None => Err(Error::TimedOut),
-        }
     }
 
     /// Returns the fencing token, which is higher than that of every earlier holder. A resource
@@ -344,13 +369,18 @@ impl AsyncLock {
     /// Releases the lock. Unlike dropping it, this waits for the result.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is
-    /// released when its lease expires.
+    /// [`Error::LockLost`] if the lock was not held until now, even if only the cluster has noticed.
+    /// After any other error the lock is released when its lease expires.
     pub async fn release(self) -> Result<()> {
+        let is_lost = self.is_lost();
         drop(self.queued);
-        self.lease.revoke().await.map_err(|error| match error {
-            Error::Store(StoreError::LeaseNotFound(_)) => Error::LockLost,
-            error => error,
-        })
+        if is_lost {
+            // The cluster may well be unreachable, and the lease is about to expire.
+            let timeout = self.lease.client.timeout.min(LEAVING_MARGIN).min(self.lease.ttl / 8);
+            _ = self.lease.end_within(timeout).await;
+        } else if self.lease.end(Some(self.key)).await? {
+            return Ok(());
+        }
+        Err(Error::LockLost)
     }
 }

@@ -50,17 +50,7 @@ impl AsyncClient {
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<AsyncMirror> {
         let (client, keys) = (self.for_coordination(), KeyRange::prefix(copy(prefix)));
         let (contents, watcher) = load(&client, &keys).await?;
-        // The task must not run the user's callback, which may block or panic.
-        let (client, watch) = (AsyncClient { error_callback: None, ..client }, watcher.id);
-        let state = Mutex::new(State { contents: Ok(contents), is_connected: true, watch });
-        let copy = Arc::new(LocalCopy { client, keys, id: watch.into(), state });
-        let local = Arc::clone(&copy);
-        let task = self.shared().spawn_task(async move {
-            let Err(error) = local.follow(watcher).await;
-            local.change(|state| (state.contents, state.is_connected) = (Err(error), false));
-        });
-        let _task = task.map_err(|error| Error::out_of_resources("start a thread", &error))?;
-        Ok(AsyncMirror { copy, _task })
+        AsyncMirror::start(client, keys, contents, Some(watcher))
     }
 }
 
@@ -126,6 +116,34 @@ struct State {
 }
 
 impl AsyncMirror {
+    /// Keeps `contents` current with `watcher`. Without one, it reads the keys again first.
+    fn start(
+        client: AsyncClient,
+        keys: KeyRange,
+        contents: Contents,
+        watcher: Option<AsyncWatcher>,
+    ) -> Result<Self> {
+        // The task must not run the user's callback, which may block or panic.
+        let client = AsyncClient { error_callback: None, ..client };
+        let unused = || WatchId(client.shared().lock().driver.dispatcher.take_id().0);
+        let watch = watcher.as_ref().map_or_else(unused, |watcher| watcher.id);
+        let is_connected = watcher.is_some();
+        let state = Mutex::new(State { contents: Ok(contents), is_connected, watch });
+        let copy = Arc::new(LocalCopy { client, keys, id: watch.into(), state });
+        let local = Arc::clone(&copy);
+        let task = copy.client.shared().spawn_task(async move {
+            let Err(error) = local.follow(watcher).await;
+            local.change(|state| (state.contents, state.is_connected) = (Err(error), false));
+        });
+        let _task = task.map_err(|error| Error::out_of_resources("start a thread", &error))?;
+        Ok(Self { copy, _task })
+    }
+
+    /// See [`unstable::mirror_in_child`](crate::unstable::mirror_in_child).
+    pub(crate) fn in_child(&self, last: MirrorSnapshot) -> Result<Self> {
+        Self::start(self.copy.client.in_child()?, self.copy.keys.clone(), Contents(last), None)
+    }
+
     /// Returns the latest contents, without waiting.
     ///
     /// # Errors
@@ -201,6 +219,21 @@ impl AsyncMirror {
 }
 
 impl MirrorSnapshot {
+    /// Creates a copy of a snapshot from its pairs and its [`position`](Self::position). This is not
+    /// part of the stable API.
+    #[doc(hidden)]
+    pub fn from_parts(pairs: Vec<KeyValue>, (revision, generation): (u64, u64)) -> Self {
+        let pairs = pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
+        Self { pairs, revision: Revision(revision), generation }
+    }
+
+    /// Returns the snapshot's place among those of its mirror. This is not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn position(&self) -> (u64, u64) {
+        (self.revision.0, self.generation)
+    }
+
     /// Returns the revision at which the store had exactly these pairs under the prefix.
     #[must_use]
     pub fn revision(&self) -> Revision {
@@ -243,7 +276,8 @@ impl MirrorSnapshot {
 
 impl LocalCopy {
     /// Applies the changes from `watcher` and its successors, until an error that no retry can fix.
-    async fn follow(&self, mut watcher: AsyncWatcher) -> Result<!> {
+    async fn follow(&self, watcher: Option<AsyncWatcher>) -> Result<!> {
+        let mut watcher = if let Some(watcher) = watcher { watcher } else { self.reload().await? };
         let mut revision = watcher.revision();
         loop {
             let changes = match watcher.next_or_progress(revision, IDLE_PERIOD).await {

@@ -16,6 +16,7 @@ mod backup;
 mod change_log;
 mod deadline;
 mod elections;
+mod instance;
 mod leases;
 mod locks;
 mod members;
@@ -47,6 +48,7 @@ pub use self::backup::{Backup, BackupError, BackupOptions, BackupProgress};
 pub use self::change_log::ChangeLog;
 pub use self::deadline::Deadline;
 pub use self::elections::AsyncObserver;
+use self::instance::Instance;
 pub use self::leases::AsyncLease;
 pub use self::locks::AsyncLock;
 pub use self::members::{Member, MemberChange, MemberGoal, MemberRole, Members, PendingChange};
@@ -55,12 +57,11 @@ pub use self::ranges::AsyncScan;
 pub use self::replacement::{KeyChange, Replacement};
 pub use self::statuses::NodeView;
 pub use self::update::Update;
-use self::update_queues::UpdateQueues;
 pub use self::watches::AsyncWatcher;
 use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
 use super::core::{Error, Pager, Rejection, Reply, Result, WriteId};
-use super::driver::{Driver, system_random};
-use super::shared::{Handle, LocalNode, Mode, Shared, Unsent};
+use super::driver::Driver;
+use super::shared::{LocalNode, Mode, Shared, Unsent};
 
 /// The settings for [`AsyncClient::connect`] and [`Client::connect`](super::Client::connect).
 #[derive(Clone, Debug)]
@@ -87,8 +88,6 @@ pub struct Options {
     pub user: Option<(String, Secret)>,
     /// The node in this process that has created these options.
     pub(crate) local_node: Option<LocalNode>,
-    /// See [`with_custom_contender_report`](crate::unstable::with_custom_contender_report).
-    pub(crate) on_custom_contender: Option<fn(&[u8])>,
 }
 
 impl Options {
@@ -96,14 +95,7 @@ impl Options {
     /// That is enough for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self {
-            endpoints,
-            timeout: DEFAULT_TIMEOUT,
-            tls: None,
-            user: None,
-            local_node: None,
-            on_custom_contender: None,
-        }
+        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None, local_node: None }
     }
 
     /// Sets the time limit for each call, including retries and failover.
@@ -193,15 +185,13 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// - Dropping the future of a stream's `next` loses no item.
 #[derive(Clone, Debug)]
 pub struct AsyncClient {
-    handle: Arc<Handle>,
-    updates: Arc<UpdateQueues>,
+    instance: Arc<Instance>,
     timeout: Duration,
     consistency: Consistency,
     write_id: Option<WriteId>,
     /// The user that logs in with a password.
     login_name: Option<Arc<str>>,
     error_callback: Option<Arc<ErrorCallback>>,
-    on_custom_contender: Option<fn(&[u8])>,
 }
 
 /// The callback of [`AsyncClient::on_retryable_error`].
@@ -230,23 +220,26 @@ impl AsyncClient {
     }
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
-        let Options { endpoints, timeout, tls, user, local_node, on_custom_contender } = options;
-        let handle = Arc::new(Handle::new(&endpoints, tls, local_node, mode)?);
-        let login_name = user.as_ref().map(|(name, _)| Arc::from(name.as_str()));
-        if let Some((name, password)) = user {
-            handle.shared.lock().driver.dispatcher.set_user(name, password, system_random());
-        }
-        let consistency = Consistency::default();
         Ok(Self {
-            handle,
-            updates: Arc::default(),
-            timeout,
-            consistency,
+            timeout: options.timeout,
+            consistency: Consistency::default(),
             write_id: None,
-            login_name,
+            login_name: options.user.as_ref().map(|(name, _)| Arc::from(name.as_str())),
             error_callback: None,
-            on_custom_contender,
+            instance: Instance::new(options, mode)?,
         })
+    }
+
+    /// Makes every current and later wait of this client and its clones fail with
+    /// [`Error::Cancelled`], whether it is for a lock, an election or a change of the members. Calls
+    /// that the timeout limits still finish, and what the client has returned stays usable.
+    pub fn close(&self) {
+        self.instance.closing.cancel();
+    }
+
+    /// See [`unstable::client_in_child`](crate::unstable::client_in_child).
+    pub(crate) fn in_child(&self) -> Result<Self> {
+        Ok(Self { instance: self.instance.in_child()?, ..self.clone() })
     }
 
     /// Returns a clone that has this time limit for each call, including retries and failover.
@@ -518,7 +511,7 @@ impl AsyncClient {
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.handle.shared
+        &self.instance.handle.shared
     }
 
     fn now(&self) -> Instant {

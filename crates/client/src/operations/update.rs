@@ -113,51 +113,44 @@ impl AsyncClient {
         let (client, key) = (self.for_coordination(), copy(key));
         // Each request gets the whole timeout. With only the rest of it, the last write of a
         // contended update would needlessly end with an unknown outcome.
-        let give_up_at = client.now() + client.timeout;
+        let began = client.now();
+        let give_up_at = began + client.timeout;
         let (mut place, inherited) =
             Place::take_turn(&client, &key, give_up_at).await.ok_or(Error::TimedOut)?;
-        // Whether `current` was the key's version at some time during this call.
-        let mut is_fresh = inherited.is_none();
-        let mut current = match inherited {
-            Some(written) => written,
-            None => client.read_version(&key).await?,
-        };
+        // `change` must see only a value that the key has had during this call, so that its error or
+        // its refusal to write is final. A write that was sent earlier may have been replaced by then.
+        let mut found = inherited.filter(|(sent, _)| began < *sent).map(|(_, written)| written);
         let mut failures = 0;
         loop {
-            let write = match change(current.value.as_ref().map(|(value, _)| &value[..])) {
-                Ok(Update::Put(new)) => Some((Some(copy(&new)), Update::Put(new))),
-                Ok(Update::Delete) if current.value.is_some() => Some((None, Update::Delete)),
-                result if is_fresh => return result.map(|update| current.with_value(update)),
-                // No write will check the inherited version, so it must be read.
-                _ => None,
-            };
-            let mut found = None;
-            if let Some((new, update)) = write {
-                let began = client.now();
-                let reply = client.write_if_current(&key, &current, new.clone()).await?;
-                if reply.value.succeeded {
-                    place.written = Some(reply.with_value(new.map(|new| (new, reply.revision))));
-                    return Ok(reply.with_value(update));
-                }
-                failures += 1;
-                // Retry at once every other time, because a client that always paused and read would
-                // never win against one whose updates follow each other directly.
-                if failures % 2 == 0 {
-                    let longest = (client.now().since(began) * failures).min(MAX_BACKOFF);
-                    let pause = longest.mul_f64(system_random());
-                    client.sleep_until(give_up_at.min(client.now() + pause)).await;
-                } else if let Some(OpResult::Range(range)) = reply.value.results.first() {
-                    found = Some(reply.with_value(range.pairs.first().map(version_of)));
-                }
-                if client.now() >= give_up_at {
-                    return Err(Error::TimedOut.into());
-                }
-            }
-            current = match found {
+            let current = match found.take() {
                 Some(found) => found,
                 None => client.read_version(&key).await?,
             };
-            is_fresh = true;
+            let (new, update) = match change(current.value.as_ref().map(|(value, _)| &value[..]))? {
+                Update::Put(new) => (Some(copy(&new)), Update::Put(new)),
+                Update::Delete if current.value.is_some() => (None, Update::Delete),
+                update => return Ok(current.with_value(update)),
+            };
+            let sent = client.now();
+            let reply = client.write_if_current(&key, &current, new.clone()).await?;
+            if reply.value.succeeded {
+                place.written =
+                    Some((sent, reply.with_value(new.map(|new| (new, reply.revision)))));
+                return Ok(reply.with_value(update));
+            }
+            failures += 1;
+            // Retry at once every other time, because a client that always paused and read would
+            // never win against one whose updates follow each other directly.
+            if failures % 2 == 0 {
+                let longest = (client.now().since(sent) * failures).min(MAX_BACKOFF);
+                let pause = longest.mul_f64(system_random());
+                client.sleep_until(give_up_at.min(client.now() + pause)).await;
+            } else if let Some(OpResult::Range(range)) = reply.value.results.first() {
+                found = Some(reply.with_value(range.pairs.first().map(version_of)));
+            }
+            if client.now() >= give_up_at {
+                return Err(Error::TimedOut.into());
+            }
         }
     }
 

@@ -22,6 +22,9 @@ const QUEUES_PER_KEY: usize = 3;
 /// The value of a key and the revision that wrote it, or `None` if the key does not exist.
 pub(super) type Version = Option<(Bytes, Revision)>;
 
+/// When an update sent its write, and the version that it has created.
+type Written = (Instant, Reply<Version>);
+
 /// A key, and the number of one of its queues.
 type QueueId = (Bytes, usize);
 
@@ -35,7 +38,7 @@ struct Queue {
     /// The ids under which the updates wait. The lowest has the turn.
     places: BTreeSet<CallId>,
     /// What the previous update has written, which saves the next one its read.
-    written: Option<Reply<Version>>,
+    written: Option<Written>,
 }
 
 /// The place of one update in a queue. Dropping it passes the turn on.
@@ -44,7 +47,7 @@ pub(super) struct Place<'a> {
     queue: QueueId,
     id: CallId,
     /// What this update has written.
-    pub(super) written: Option<Reply<Version>>,
+    pub(super) written: Option<Written>,
 }
 
 impl UpdateQueues {
@@ -60,7 +63,7 @@ impl<'a> Place<'a> {
         client: &'a AsyncClient,
         key: &Bytes,
         give_up_at: Instant,
-    ) -> Option<(Self, Option<Reply<Version>>)> {
+    ) -> Option<(Self, Option<Written>)> {
         for number in 1..=QUEUES_PER_KEY {
             let now = client.now();
             let is_last = number == QUEUES_PER_KEY;
@@ -77,14 +80,14 @@ impl<'a> Place<'a> {
         // Keep the client's lock until the id is in the queue, so that a lower one cannot follow it.
         let mut state = client.shared().lock();
         let id = state.driver.dispatcher.take_id();
-        client.updates.lock().entry(queue.clone()).or_default().places.insert(id);
+        client.instance.updates.lock().entry(queue.clone()).or_default().places.insert(id);
         Self { client, queue, id, written: None }
     }
 
     /// Waits for the turn in this queue, and returns its `written`. Returns `None` at `until`.
-    async fn wait(&self, until: Instant) -> Option<Option<Reply<Version>>> {
+    async fn wait(&self, until: Instant) -> Option<Option<Written>> {
         let check = |_: &mut _| {
-            let mut queues = self.client.updates.lock();
+            let mut queues = self.client.instance.updates.lock();
             let queue = queues.get_mut(&self.queue)?;
             (queue.places.first() == Some(&self.id)).then(|| queue.written.take())
         };
@@ -94,7 +97,7 @@ impl<'a> Place<'a> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut queues = self.client.updates.lock();
+        let mut queues = self.client.instance.updates.lock();
         let Some(queue) = queues.get_mut(&self.queue) else { return };
         queue.places.remove(&self.id);
         queue.written = self.written.take().or(queue.written.take());

@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Returns the contender `id`, with its current standing.
-    pub(crate) fn contender(&mut self, id: CallId) -> &Contender {
+    pub(crate) fn contender(&mut self, id: CallId) -> &mut Contender {
         let now = self.now();
         let contender = self.contenders.by_read_id.get_mut(&id).expect("the contender was added");
         contender.advance(&mut self.driver.dispatcher, now);

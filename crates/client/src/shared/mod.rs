@@ -14,12 +14,12 @@ mod waiter;
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::Poll;
 use std::thread;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::LeaseId;
+use kvstore_core::types::{ClusterId, LeaseId};
 use kvstore_protocol::client::{
     ExportId, ExportStep, Operation, Outcome, RequestBody, ResponseBody,
 };
@@ -43,7 +43,12 @@ use crate::driver::Driver;
 #[derive(Debug)]
 pub(super) struct Handle {
     pub(super) shared: Arc<Shared>,
+    pub(super) cluster: ReachedCluster,
 }
+
+/// The cluster that a client has reached, and an address of it. The child of a fork can read this,
+/// even if another thread held the client's lock.
+type ReachedCluster = Arc<OnceLock<(ClusterId, String)>>;
 
 /// The state that all clones of a client share.
 #[derive(Debug)]
@@ -57,6 +62,7 @@ pub(super) struct Shared(Mutex<State>);
 pub(super) struct State {
     pub(super) driver: Driver,
     pub(super) clock: Clock,
+    cluster: ReachedCluster,
     /// When the next turn begins at the latest. It is early enough for `driver` and every waiter.
     next_turn: Instant,
     /// The number of turns so far.
@@ -136,7 +142,9 @@ impl Handle {
         if let Some(node) = &local_node {
             driver.set_known_address(node.name.clone(), node.listener);
         }
+        let cluster = ReachedCluster::default();
         let shared = Arc::new(Shared(Mutex::new(State {
+            cluster: Arc::clone(&cluster),
             driver,
             local_node,
             clock: Clock::start(),
@@ -151,7 +159,7 @@ impl Handle {
         })));
         let started = shared.schedule_background(&mut shared.lock());
         started.map_err(|error| Error::out_of_resources("start a thread", &error))?;
-        Ok(Self { shared })
+        Ok(Self { shared, cluster })
     }
 }
 
@@ -282,7 +290,7 @@ impl State {
     /// Starts revoking a lease. If that fails, the lease is left to expire.
     pub(super) fn revoke_detached(&mut self, id: LeaseId, timeout: Duration) {
         let now = self.now();
-        let revoke = Operation::RevokeLease { id };
+        let revoke = Operation::revoke_lease(id);
         let call = self.driver.dispatcher.begin_write(now, now + timeout, revoke, None);
         self.continue_detached(call, timeout);
     }
@@ -320,6 +328,7 @@ impl State {
         // so that call need not interrupt the thread that is polling.
         let scheduled = if now < self.next_turn { self.next_turn } else { Instant::MAX };
         self.next_turn = self.driver.turn(now).min(scheduled);
+        self.publish_cluster();
         while let Some((call, result)) = self.driver.next_finished() {
             self.results.insert(call, result);
             self.waiters.notify(call);
@@ -340,6 +349,15 @@ impl State {
         }
         let next_timer = self.waiters.expire(now);
         self.turn_by(next_timer.min(self.next_suspend_check()));
+    }
+
+    /// Copies the dispatcher's cluster to the [`Handle`], once it is known.
+    pub(super) fn publish_cluster(&self) {
+        if self.cluster.get().is_none()
+            && let Some(cluster) = self.driver.dispatcher.cluster_and_address()
+        {
+            _ = self.cluster.set(cluster);
+        }
     }
 
     /// Makes sure that the next turn is no later than `time`.

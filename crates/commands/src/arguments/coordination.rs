@@ -97,6 +97,26 @@ pub(crate) enum LeaseCommand {
     },
 }
 
+/// The options that limit the wait of `lock` and `elect`.
+#[derive(Debug, Args)]
+pub(crate) struct LockWait {
+    /// Exit with 1 instead of waiting if the lock is held
+    #[arg(long)]
+    no_wait: bool,
+    /// Exit with 1 if the lock is still held after this time, such as 30s [default: no limit]
+    ///
+    /// The first attempt is always completed, so a free lock is taken even if that takes longer. After
+    /// an outage, the exit status is 4. 0s is the same as --no-wait.
+    #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "no_wait")]
+    wait: Option<Duration>,
+}
+
+impl LockWait {
+    pub(crate) fn limit(&self) -> Option<Duration> {
+        if self.no_wait { Some(Duration::ZERO) } else { self.wait }
+    }
+}
+
 /// The arguments of `lock`.
 #[derive(Debug, Args)]
 pub(crate) struct LockArguments {
@@ -106,15 +126,8 @@ pub(crate) struct LockArguments {
     /// How long the lock outlives a holder that has died or is cut off; at least 500ms
     #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
-    /// Exit with 1 instead of waiting if the lock is held
-    #[arg(long)]
-    pub(crate) no_wait: bool,
-    /// Exit with 1 if the lock is still held after this time, such as 30s [default: no limit]
-    ///
-    /// The command never starts later. If an outage has used up the time, the exit status is 4. 0s
-    /// is the same as --no-wait.
-    #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "no_wait")]
-    pub(crate) wait: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) wait: LockWait,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) program: Vec<OsString>,
@@ -132,8 +145,10 @@ pub(crate) struct ElectArguments {
     /// How long the leadership outlives a leader that has died or is cut off; at least 500ms
     #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
+    #[command(flatten)]
+    pub(crate) wait: LockWait,
     /// Print the value of the current leader and of each later one, instead of campaigning
-    #[arg(long, conflicts_with_all = ["value", "ttl", "program"])]
+    #[arg(long, conflicts_with_all = ["value", "ttl", "no_wait", "wait", "program"])]
     observe: bool,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required_unless_present = "observe", value_name = "COMMAND")]

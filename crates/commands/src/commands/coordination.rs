@@ -1,13 +1,11 @@
 //! The commands for transactions, watches, leases and elections.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{process, thread};
 
-use kvstore_cli::{ignore_broken_pipe, print_error, shell_word};
+use kvstore_cli::ignore_broken_pipe;
 use kvstore_client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 use kvstore_client::{Error, WatchOptions, WriteId};
 use kvstore_core::time::millis;
@@ -195,12 +193,12 @@ impl Runner<'_> {
     }
 
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
-        let LockArguments { name, ttl, no_wait, wait, program } = arguments;
+        let LockArguments { name, ttl, wait, program } = arguments;
         let claim = Claim {
             name: self.settings.name(name)?,
             value: Vec::new(),
             ttl: *ttl,
-            wait: if *no_wait { Some(Duration::ZERO) } else { *wait },
+            wait: wait.limit(),
             timeout: self.settings.timeout,
             is_election: false,
         };
@@ -208,13 +206,13 @@ impl Runner<'_> {
     }
 
     pub(super) fn elect(&mut self, arguments: &ElectArguments) -> Result<u8, Failure> {
-        let ElectArguments { name, value, ttl, program, .. } = arguments;
+        let ElectArguments { name, value, ttl, wait, program, .. } = arguments;
         let Some(value) = value else { return self.observe(name) };
         let claim = Claim {
             name: self.settings.name(name)?,
             value: bytes(value),
             ttl: *ttl,
-            wait: None,
+            wait: wait.limit(),
             timeout: None,
             is_election: true,
         };
@@ -231,20 +229,6 @@ impl Runner<'_> {
         }
         Ok(DONE)
     }
-}
-
-/// Names a key that blocks `lock` or `elect`, although it does not look like a contender's. Names
-/// each key once, however often this process joins the queue.
-pub(super) fn note_custom_contender(key: &[u8]) {
-    static NAMED: Mutex<BTreeSet<Vec<u8>>> = Mutex::new(BTreeSet::new());
-    if NAMED.lock().is_ok_and(|mut named| !named.insert(key.to_vec())) {
-        return;
-    }
-    print_error(format_args!(
-        "kv_client: note: the key {} is ahead in the queue, because it has a lease. If it is not \
-         meant to contend, choose another name for the lock or election",
-        shell_word(key)
-    ));
 }
 
 /// Makes this process exit once the program that reads its output has closed the pipe. A command

@@ -17,10 +17,10 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use coordination::{is_closed, note_custom_contender};
+use coordination::is_closed;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
+use kvstore_client::unstable::Admin;
 use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore_client::unstable::{Admin, with_custom_contender_report};
 use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
@@ -74,8 +74,7 @@ pub(crate) fn run(
         return view::open(options.tls, options.endpoints, options.user, *insecure)
             .map(|never| match never {});
     }
-    let mut client =
-        Client::connect(with_custom_contender_report(options.clone(), note_custom_contender))?;
+    let mut client = Client::connect(options.clone())?;
     if io::stderr().is_terminal() {
         let unreachable_hint = settings.unreachable_hint();
         client.on_retryable_error(move |error| {

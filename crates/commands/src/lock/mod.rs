@@ -27,13 +27,12 @@ mod watchdog;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use job::Ended;
 use kvstore_cli::{print_error, shell_word, with_hint};
-use kvstore_client::{Client, Deadline, Error, Lock};
+use kvstore_client::{Client, Deadline, Error, Lock, LockLoss};
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
 use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
@@ -58,10 +57,6 @@ const FORWARDED: [Signal; 9] = [
 /// The first part of the message for an error that occurs before the command starts.
 const NOT_RUN: &str = "the command was not run";
 
-/// The timeout of each request after the wait for a lock has ended, so that an outage delays the
-/// exit only briefly.
-const LEAVING_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The lock to acquire.
 #[derive(Clone)]
 pub(crate) struct Claim {
@@ -69,8 +64,7 @@ pub(crate) struct Claim {
     /// The value that observers of an election see.
     pub(crate) value: Vec<u8>,
     pub(crate) ttl: Duration,
-    /// The time within which the command must start, or `None` for no limit. Zero stands for one
-    /// attempt, which only the client's timeout limits.
+    /// How long to wait for another holder, or `None` for no limit.
     pub(crate) wait: Option<Duration>,
     /// The user's `--timeout`, which does not limit that wait.
     pub(crate) timeout: Option<Duration>,
@@ -80,10 +74,8 @@ pub(crate) struct Claim {
 /// Something that the main thread waits for.
 enum Event {
     Signal(Signal),
-    /// The thread that waited in the lock's queue has acquired the lock.
-    Acquired(Box<Lock>),
-    /// The thread that waited in the lock's queue has failed.
-    Failed(Error),
+    /// The thread that waited in the lock's queue has ended.
+    Waited(Box<Result<Lock, Error>>),
 }
 
 /// Runs the watchdog, the witness or the command's launcher if this process was started as one of
@@ -106,76 +98,46 @@ pub fn run_lock_helper() -> Option<ExitCode> {
 pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Result<u8, Failure> {
     let (sender, events) = mpsc::channel();
     receive_signals(sender.clone()).map_err(Failure::Supervision)?;
-    let began = Instant::now();
-    let held = || Failure::LockHeld(shell_word(&claim.name));
-    let try_lock = |client: &Client| -> Result<Lock, Failure> {
-        let lock = client.try_lock(&claim.name, claim.ttl);
-        lock.map_err(|error| Failure::before(NOT_RUN, error))?.ok_or_else(held)
+    let lock = match wait_in_queue(client, claim.clone(), sender, &events) {
+        Event::Waited(result) => result.map_err(|error| match error {
+            Error::LockTimedOut => Failure::LockHeld(shell_word(&claim.name)),
+            error => Failure::before(NOT_RUN, error),
+        })?,
+        Event::Signal(signal) => return Ok(exit_as(group::status_for_signal(signal.as_raw()))),
     };
-    let is_too_late = || claim.wait.is_some_and(|wait| !wait.is_zero() && wait <= began.elapsed());
-    let lock = loop {
-        if claim.wait == Some(Duration::ZERO) {
-            break try_lock(client)?;
-        }
-        if is_too_late() {
-            // This attempt only tells a held lock from an outage.
-            _ = try_lock(&client.with_timeout(LEAVING_TIMEOUT))?.release();
-            return Err(Failure::before(NOT_RUN, Error::LockTimedOut));
-        }
-        match wait_in_queue(client, claim.clone(), began, sender.clone(), &events) {
-            Event::Acquired(lock) => break *lock,
-            // Join the queue again, because a waiter that was cut off for a while should keep
-            // waiting for the lock.
-            Event::Failed(Error::LockLost) => print_error(
-                "kv_client: note: the lease ended while waiting; joining the queue again",
-            ),
-            Event::Failed(Error::LockTimedOut) => {}
-            Event::Failed(error) => return Err(Failure::before(NOT_RUN, error)),
-            Event::Signal(signal) => return Ok(exit_as(group::status_for_signal(signal.as_raw()))),
-        }
-    };
+    let ending = supervisor::run(&lock, claim, program, &events);
     // Release the lock explicitly. Dropping it would not wait for the release, and this process is
     // about to exit.
-    let release = |lock: Lock| {
-        if let Err(error) = lock.release() {
-            let error = with_hint(&error);
-            print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+    let (loss, released) = (lock.loss(), lock.release());
+    match (ending.map_err(Failure::Supervision)?, released) {
+        (Ending::Lost(why, ended), _) => Err(lost(why, ended)),
+        (Ending::Exited(_), Err(Error::LockLost)) => {
+            Err(lost(loss.unwrap_or(LockLoss::Removed).to_string(), Some(Ended::Already)))
         }
-    };
-    match supervisor::run(&lock, claim, program, &events, is_too_late) {
-        Err(error) => {
-            _ = lock.release();
-            Err(Failure::Supervision(error))
-        }
-        Ok(Ending::Exited(status)) => {
-            release(lock);
+        (Ending::Exited(status), released) => {
+            if let Err(error) = released {
+                let error = with_hint(&error);
+                print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+            }
             Ok(exit_as(status))
         }
-        Ok(Ending::TooLate) => {
-            release(lock);
-            Err(Failure::before(NOT_RUN, Error::LockTimedOut))
-        }
-        Ok(Ending::Interrupted) => {
-            release(lock);
+        (Ending::Interrupted, _) => {
             // A script that has called this process is in its group, and may have missed the signal.
             _ = kill_current_process_group(Signal::INT);
             pid_one::terminate(Signal::INT.as_raw())
         }
-        Ok(Ending::Lost(why, ended)) => {
-            // The cluster is probably unreachable, and the lease is about to expire anyway. So try
-            // to release the lock, but do not let that delay the exit by a whole timeout.
-            let (finished, released) = mpsc::channel();
-            thread::spawn(move || finished.send(lock.release()));
-            _ = released.recv_timeout(schedule::grace(claim.ttl));
-            let outcome = match ended {
-                None => "and did not run the command",
-                Some(Ended::Already) => "and the command has exited meanwhile",
-                Some(Ended::BySignals) => "and ended the command",
-                Some(Ended::Late) => "and could not end the command, which has exited since",
-            };
-            Err(Failure::LockLost { has_started: ended.is_some(), outcome, why })
-        }
     }
+}
+
+/// Returns the failure for a lock that was lost, after which its job has `ended` in this way.
+fn lost(why: String, ended: Option<Ended>) -> Failure {
+    let outcome = match ended {
+        None => "and did not run the command",
+        Some(Ended::Already) => "and the command has exited meanwhile",
+        Some(Ended::BySignals) => "and ended the command",
+        Some(Ended::Late) => "and could not end the command, which has exited since",
+    };
+    Failure::LockLost { has_started: ended.is_some(), outcome, why }
 }
 
 /// Returns `status`, unless it stands for SIGINT. This process then dies of that signal, because a
@@ -187,54 +149,46 @@ fn exit_as(status: u8) -> u8 {
     status
 }
 
-/// Waits for the lock or for a signal, until the claim's wait has passed. Without the lock, leaves
-/// the queue, so that later waiters do not have to wait for the lease to expire.
+/// Waits for the lock, or for a signal that ends the wait. After a signal, it has left the queue.
 fn wait_in_queue(
     client: &Client,
     claim: Claim,
-    began: Instant,
     sender: Sender<Event>,
     events: &Receiver<Event>,
 ) -> Event {
-    let left = |limit: Duration| limit.saturating_sub(began.elapsed());
-    let deadline = claim.wait.map(left).map_or_else(Deadline::never, Deadline::after);
-    let wait = claim.wait;
-    let mut limit = wait.or(claim.timeout);
-    let lease_id = Arc::new(OnceLock::new());
-    let waiter = client.clone();
-    let granted = Arc::clone(&lease_id);
+    let deadline = claim.wait.map_or_else(Deadline::never, Deadline::after);
+    let mut note_after = claim.timeout.filter(|_| claim.wait.is_none());
+    let (began, waiter) = (Instant::now(), client.clone());
     thread::spawn(move || {
-        let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
-        let result =
-            lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value, &deadline));
-        _ = sender.send(result.map(Box::new).map_or_else(Event::Failed, Event::Acquired));
+        let result = waiter.campaign(claim.name, claim.value, claim.ttl, &deadline);
+        _ = sender.send(Event::Waited(Box::new(result)));
     });
-    let event = loop {
-        let Ok(event) = events.recv_timeout(limit.map_or(Duration::MAX, left)) else {
-            if wait.is_some() {
-                // `deadline` does not limit the grant of the lease.
-                break Event::Failed(Error::LockTimedOut);
+    let mut ending = None;
+    loop {
+        let timeout = note_after.map_or(Duration::MAX, |it| it.saturating_sub(began.elapsed()));
+        match (events.recv_timeout(timeout), ending) {
+            (Ok(Event::Waited(result)), Some(signal)) => {
+                _ = result.map(Lock::release);
+                return Event::Signal(signal);
             }
-            limit = None;
-            print_error(
-                "kv_client: note: still waiting for the lock; --timeout does not limit that, but \
-                 --wait does",
-            );
-            continue;
-        };
-        match event {
-            event @ Event::Acquired(_) => return event,
+            (Ok(waited @ Event::Waited(_)), None) => return waited,
             // This process can have children before it starts the command: it inherits them through
             // `exec`, or as PID 1.
-            Event::Signal(Signal::CHILD | Signal::CONT | Signal::WINCH) => {}
-            Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
-            event => break event,
+            (Ok(Event::Signal(Signal::CHILD | Signal::CONT | Signal::WINCH)), _) => {}
+            (Ok(Event::Signal(Signal::TSTP)), _) => _ = kill_process(getpid(), terminal::SUSPEND),
+            (Ok(Event::Signal(signal)), _) => {
+                ending.get_or_insert(signal);
+                client.close();
+            }
+            (Err(_), _) => {
+                note_after = None;
+                print_error(
+                    "kv_client: note: still waiting for the lock; --timeout does not limit that, but \
+                     --wait does",
+                );
+            }
         }
-    };
-    if let Some(id) = lease_id.get() {
-        _ = client.with_timeout(LEAVING_TIMEOUT).revoke_lease(*id);
     }
-    event
 }
 
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.

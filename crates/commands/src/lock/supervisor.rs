@@ -25,8 +25,6 @@ const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
 pub(super) enum Ending {
     /// The job ended with this status while the lock was held.
     Exited(u8),
-    /// The command was not started, because `--wait` had passed.
-    TooLate,
     /// Ctrl-C has made the job fail, and has not reached the process group of `kv_client`.
     Interrupted,
     /// The lock could not be relied on any longer, for this reason. The job has then ended in this
@@ -55,23 +53,18 @@ struct Supervisor<'a> {
     has_ctrl_c: bool,
 }
 
-/// Runs `program` under `lock`, unless it `is_too_late` to start it. When this returns, even with
-/// an error, the job has ended.
+/// Runs `program` under `lock`. When this returns, even with an error, the job has ended.
 pub(super) fn run(
     lock: &Lock,
     claim: &Claim,
     program: &[OsString],
     events: &Receiver<Event>,
-    is_too_late: impl FnOnce() -> bool,
 ) -> io::Result<Ending> {
     let watchdog = Watchdog::start(program, lock.token())?;
     let terminal = Terminal::open(watchdog.group);
     let Some(schedule) = Schedule::first(lock, claim.ttl) else {
         return Ok(Ending::Lost(loss_reason(lock), None));
     };
-    if is_too_late() {
-        return Ok(Ending::TooLate);
-    }
     let mut supervisor = Supervisor {
         terminal,
         watchdog,

@@ -9,9 +9,12 @@
 mod change_log;
 mod coordination;
 mod inspection;
+mod notes;
 mod replacement;
 mod top;
 mod users;
+
+pub(crate) use notes::print_notes;
 
 use std::borrow::Cow;
 use std::fmt::Display;

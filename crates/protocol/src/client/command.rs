@@ -107,6 +107,9 @@ pub enum Operation {
     RevokeLease {
         /// The lease to end.
         id: LeaseId,
+        /// The key of a lock that this releases. If the lease no longer has that key, it still ends,
+        /// but the outcome is [`Outcome::NotFound`].
+        held_key: Option<Bytes>,
     },
     /// Drops the history below a revision.
     Compact {
@@ -144,7 +147,7 @@ pub enum Operation {
 pub enum Outcome {
     /// The operation took effect.
     Done,
-    /// The key to delete or the session to close did not exist.
+    /// The key to delete, the key of the lock to release or the session to close did not exist.
     NotFound,
     /// A compare-and-set found a different value than expected, and changed nothing.
     Mismatch {
@@ -251,6 +254,12 @@ impl Operation {
         Self::GrantLease { id, ttl_ms, caller: Caller::NONE, caller_address: None }
     }
 
+    /// Returns the operation that ends a lease, whatever keys it has.
+    #[must_use]
+    pub fn revoke_lease(id: LeaseId) -> Self {
+        Self::RevokeLease { id, held_key: None }
+    }
+
     /// Returns the key of an operation on one key, or `None` for any other operation.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
@@ -285,9 +294,9 @@ impl Operation {
             }
             Operation::Txn(txn) => txn.payload_bytes(),
             Operation::ChangeUsers(change) => to_bytes(change).len(),
+            Operation::RevokeLease { held_key, .. } => held_key.as_ref().map_or(0, Bytes::len),
             Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
-            | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
@@ -319,9 +328,9 @@ impl Operation {
                     keys.detach();
                 }
             }
+            Operation::RevokeLease { held_key, .. } => held_key.iter_mut().for_each(detach),
             Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
-            | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
@@ -340,7 +349,7 @@ layout! {
         4 => CloseSession { client },
         5 => Txn(txn),
         6 => GrantLease { id, ttl_ms; caller, caller_address },
-        7 => RevokeLease { id },
+        7 => RevokeLease { id; #[since(7)] held_key: Option<Key> },
         8 => Compact { revision },
         9 => SetHistoryLimit { max_bytes },
         10 => SetLeaseLimit { max_leases },

@@ -340,7 +340,7 @@ fn page_of_the_past_ends_early_instead_of_skipping_very_many_newer_keys() {
 #[test]
 fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_them() {
     let id = LeaseId(7);
-    for operation in [delete_all(), Operation::RevokeLease { id }] {
+    for operation in [delete_all(), Operation::revoke_lease(id)] {
         let mut driver = Driver::new();
         driver.run(Operation::grant_lease(id, 60_000));
         for first in (0..10_000_u32).step_by(100) {

@@ -125,7 +125,7 @@ fn revision_keeps_its_time_and_cause_through_a_snapshot_and_the_deletion_of_its_
         let put = Put::new(format!("lock/{id}"), "").with_lease(id);
         world.run(ROOT, Operation::Txn(Txn::default().then(put)));
     }
-    world.run(ROOT, Operation::RevokeLease { id: LeaseId(1) });
+    world.run(ROOT, Operation::revoke_lease(LeaseId(1)));
     let version = world.state().leases().get(LeaseId(2)).unwrap().version;
     world.apply(Command::ExpireLease { id: LeaseId(2), version, unix_ms: 700 });
     world.run(ROOT, Operation::ChangeUsers(Box::new(UserChange::DeleteUser("alice".into()))));

@@ -115,7 +115,7 @@ fn expiry_has_no_effect_after_a_renewal_or_another_grant_of_its_id() {
     applier.apply(Command::RenewLeases(vec![LEASE]));
     assert_eq!(applier.apply(of_grant), Applied::LeaseExpired(None));
     let of_renewal = applier.expiry(LEASE);
-    applier.outcome(Operation::RevokeLease { id: LEASE });
+    applier.outcome(Operation::revoke_lease(LEASE));
     applier.grant(LEASE, 500);
     assert_eq!(applier.apply(of_renewal), Applied::LeaseExpired(None));
     assert_eq!(applier.apply(applier.expiry(LEASE)), Applied::LeaseExpired(Some(LEASE)));
@@ -188,9 +188,9 @@ fn key_belongs_to_the_lease_of_its_last_put() {
         (applier.attached(LEASE), applier.attached(LeaseId(8))),
         (vec!["kept".into()], vec!["moved".into()])
     );
-    assert_eq!(applier.outcome(Operation::RevokeLease { id: LEASE }), Outcome::Done);
+    assert_eq!(applier.outcome(Operation::revoke_lease(LEASE)), Outcome::Done);
     assert_eq!((applier.machine.key_count(), applier.machine.get(b"kept")), (2, None));
-    let again = applier.outcome(Operation::RevokeLease { id: LEASE });
+    let again = applier.outcome(Operation::revoke_lease(LEASE));
     assert_eq!(again, Outcome::Failed(StoreError::LeaseNotFound(LEASE)));
 }
 
@@ -233,7 +233,7 @@ fn lease_with_a_negative_id_keeps_its_keys_and_deadline_in_a_snapshot() {
     let mut restored = original.restored();
     assert_eq!(restored.machine.digest(), original.machine.digest());
     assert_eq!(restored.deadline(LeaseId(-7)), Some(600));
-    assert_eq!(restored.outcome(Operation::RevokeLease { id: LeaseId(-7) }), Outcome::Done);
+    assert_eq!(restored.outcome(Operation::revoke_lease(LeaseId(-7))), Outcome::Done);
     assert_eq!(restored.machine.key_count(), 0);
 }
 
@@ -279,7 +279,7 @@ proptest::proptest! {
                     model.values_mut().for_each(|lease| _ = lease.1.get_or_insert(now_ms + lease.0));
                 }
                 4 => {
-                    applier.outcome(Operation::RevokeLease { id });
+                    applier.outcome(Operation::revoke_lease(id));
                     model.remove(&id);
                 }
                 _ => applier = applier.restored(),

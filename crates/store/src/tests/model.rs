@@ -171,7 +171,7 @@ impl Model {
                 Outcome::LeaseGranted { id, ttl_ms }
             }
             Operation::GrantLease { id, .. } => Outcome::Failed(StoreError::LeaseExists(id)),
-            Operation::RevokeLease { id } if self.leases.remove(&id) => {
+            Operation::RevokeLease { id, .. } if self.leases.remove(&id) => {
                 let keys = self
                     .pairs
                     .values()
@@ -182,7 +182,7 @@ impl Model {
                 }));
                 Outcome::Done
             }
-            Operation::RevokeLease { id } => Outcome::Failed(StoreError::LeaseNotFound(id)),
+            Operation::RevokeLease { id, .. } => Outcome::Failed(StoreError::LeaseNotFound(id)),
             _ => Outcome::Done,
         }
     }
@@ -399,7 +399,7 @@ fn action() -> impl Strategy<Value = Action> {
         2 => max_bytes
             .prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
         12 => lease_id().prop_map(|id| Action::Write(Operation::grant_lease(id, 500))),
-        4 => lease_id().prop_map(|id| Action::Write(Operation::RevokeLease { id })),
+        4 => lease_id().prop_map(|id| Action::Write(Operation::revoke_lease(id))),
         30 => range().prop_map(Action::Range),
         20 => any::<Index>().prop_map(Action::Retry),
         3 => Just(Action::Snapshot),

@@ -86,7 +86,7 @@ fn addition_grants_a_lease_only_for_a_key_that_it_creates() {
     assert_eq!(driver.run(add("window", Some(9_000))), Outcome::Sum(2));
     assert_eq!(Vec::from_iter(driver.state.leases().ids()), [id]);
     driver.restart();
-    driver.run(Operation::RevokeLease { id });
+    driver.run(Operation::revoke_lease(id));
     assert_eq!(driver.state.get(b"window"), None);
 }
 

@@ -71,7 +71,7 @@ fn only_writes_that_grow_the_data_beyond_the_quota_are_rejected() {
         assert!(!driver.is_rejected(put("b", 1_000)));
     }
     assert!(!driver.is_rejected(replace_prefix("a/", "c", 2_000)));
-    assert!(!driver.is_rejected(Operation::RevokeLease { id: LEASE }));
+    assert!(!driver.is_rejected(Operation::revoke_lease(LEASE)));
     driver.delete("ballast");
     assert!(!driver.state.is_full() && !driver.is_rejected(put("d", 1_000)));
 }
@@ -105,7 +105,7 @@ fn leases_leave_half_of_the_quota_and_return_all_that_they_took() {
         pairs.iter().map(|pair| quota::pair_bytes(&pair.key, &pair.value, pair.lease)).sum();
     assert_eq!((pairs.len(), driver.state.live_bytes()), (2, lease_bytes + pair_bytes));
     driver.restart();
-    (1..=count).for_each(|id| _ = driver.run(Operation::RevokeLease { id: LeaseId(id) }));
+    (1..=count).for_each(|id| _ = driver.run(Operation::revoke_lease(LeaseId(id))));
     assert_eq!(driver.state.live_bytes(), 0);
 }
 

@@ -301,7 +301,7 @@ fn lease_needs_access_to_all_of_its_keys() {
             driver.run_as_root(operation).unwrap();
         }
         driver.assert_alice_may(&RequestBody::RenewLease { id }, writes);
-        driver.assert_alice_may(&request(Operation::RevokeLease { id }), writes);
+        driver.assert_alice_may(&request(Operation::revoke_lease(id)), writes);
         driver.assert_alice_may(&request(attach("rw/b")), writes);
         driver.assert_alice_may(&RequestBody::ListLeases, reads);
         driver.assert_alice_may(&RequestBody::LeaseInfo { id, keys_from: Some("z".into()) }, reads);

@@ -181,7 +181,7 @@ impl Permissions<'_> {
             }
             Operation::Txn(txn) => self.may_run(txn),
             Operation::GrantLease { .. } => true,
-            Operation::RevokeLease { id } => self.may_use_lease(*id),
+            Operation::RevokeLease { id, .. } => self.may_use_lease(*id),
             Operation::CloseSession { client: named @ ClientId::Named(_) } => {
                 self.may_use_session(named)
             }

@@ -116,9 +116,7 @@ impl Handler {
                 write(Operation::Compact { revision })
             }
             Request::LeaseGrant(request) => write(lease::grant(&request, caller, address)?),
-            Request::LeaseRevoke(request) => {
-                write(Operation::RevokeLease { id: LeaseId(request.id) })
-            }
+            Request::LeaseRevoke(request) => write(Operation::revoke_lease(LeaseId(request.id))),
             Request::LeaseTimeToLive(request) => {
                 let id = LeaseId(request.id);
                 Self::LeaseTimeToLive { id, pager: Pager::lease(id, request.keys) }

@@ -101,7 +101,7 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::GrantLease { id, ttl_ms, .. } => {
             ("grant lease", format!("{id}, TTL {ttl_ms} ms"))
         }
-        Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
+        Operation::RevokeLease { id, .. } => ("revoke lease", id.to_string()),
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
         Operation::ChangeUsers(change) => ("users", format!("{change:?}")),

@@ -379,7 +379,7 @@ fn lease_that_was_renewed_after_an_outage_gets_no_time_to_redial_after_a_failove
 fn renewal_applies_to_a_lease_that_is_granted_again_while_it_waits() {
     let mut world = World::renewed(3, 500);
     world.pass(400);
-    let operations = [Operation::RevokeLease { id: LEASE }, Operation::grant_lease(LEASE, 900)];
+    let operations = [Operation::revoke_lease(LEASE), Operation::grant_lease(LEASE, 900)];
     for (id, operation) in (1..).zip(operations) {
         let write = world.new_write(0, operation);
         world.ask(0, id, write);
@@ -482,7 +482,7 @@ fn stable_leader_logs_one_timestamp_per_second_and_none_without_leases() {
     assert_eq!(entries_in(&mut world, 1_000), 10);
     world.pass(11_000);
     assert_eq!(entries_in(&mut world, 3_000), 3);
-    world.commit(Operation::RevokeLease { id: LEASE });
+    world.commit(Operation::revoke_lease(LEASE));
     assert_eq!(entries_in(&mut world, 3_000), 0);
 }
 

@@ -166,7 +166,7 @@ fn log_takes_little_unapplied_work_of_any_kind() {
             Operation::Txn(Txn::default().then(keeping_the_value("large"))),
             8,
         ),
-        ("revocations", Operation::RevokeLease { id: LeaseId(1) }, 8),
+        ("revocations", Operation::revoke_lease(LeaseId(1)), 8),
     ];
     for (kind, operation, proposed) in kinds {
         world.flood(10, &operation);

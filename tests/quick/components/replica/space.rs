@@ -479,7 +479,7 @@ fn only_writes_that_cannot_add_data_are_accepted_while_space_is_low() {
         (false, Operation::grant_lease(LeaseId(7), 1_000)),
         (true, Operation::SetHistoryLimit { max_bytes: 8 << 20 }),
         (false, Operation::SetHistoryLimit { max_bytes: 1 << 30 }),
-        (true, Operation::RevokeLease { id: LeaseId(7) }),
+        (true, Operation::revoke_lease(LeaseId(7))),
         (true, delete_prefix("k")),
         (true, Operation::Compact { revision: Revision(3) }),
     ];

@@ -29,7 +29,7 @@ impl Coordinator {
         Some(match (requests.rng.weighted(&[24, 8, 2, 1]), self.lease) {
             (1, None) => Asked::Write(requests.grant()),
             (1, Some(id)) => Asked::Other(RequestBody::RenewLease { id }),
-            (2, Some(_)) => Asked::Write(Operation::RevokeLease { id: self.lease.take()? }),
+            (2, Some(_)) => Asked::Write(Operation::revoke_lease(self.lease.take()?)),
             (3, Some(_)) => {
                 self.lease = None;
                 return None;

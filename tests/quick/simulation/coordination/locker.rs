@@ -79,7 +79,7 @@ impl Locker {
         // An abandoned lock counts as held for as long as its lease is valid.
         (is_calm || requests.rng.chance(800_000)).then(|| {
             guarantees.on_released(id);
-            Operation::RevokeLease { id }
+            Operation::revoke_lease(id)
         })
     }
 

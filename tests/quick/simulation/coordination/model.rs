@@ -93,11 +93,11 @@ impl Model {
                     false => Outcome::Failed(StoreError::LeaseExists(id)),
                 }
             }
-            Operation::RevokeLease { id } if self.leases.contains(&id) => {
+            Operation::RevokeLease { id, .. } if self.leases.contains(&id) => {
                 self.end_lease(index, id);
                 Outcome::Done
             }
-            Operation::RevokeLease { id } => Outcome::Failed(StoreError::LeaseNotFound(id)),
+            Operation::RevokeLease { id, .. } => Outcome::Failed(StoreError::LeaseNotFound(id)),
             Operation::Compact { revision } if revision <= self.oldest => {
                 Outcome::Failed(StoreError::Compacted { oldest: self.oldest })
             }

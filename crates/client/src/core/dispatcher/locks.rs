@@ -114,6 +114,7 @@ impl LockRequest {
             ahead: None,
             has_other_keys: false,
             custom_key: None,
+            reported_key: None,
             standing: Standing::Joining,
         };
         contender.on_position(dispatcher, &reply.value, reply.revision)?;
@@ -205,6 +206,7 @@ pub struct Contender {
     /// because they may be more than one request can examine.
     has_other_keys: bool,
     custom_key: Option<Bytes>,
+    reported_key: Option<Bytes>,
     standing: Standing,
 }
 
@@ -233,10 +235,12 @@ impl Contender {
         &self.standing
     }
 
-    /// Returns the key of a [custom](lock_name) contender that the last read has found ahead,
-    /// as long as this contender waits.
-    pub(crate) fn custom_key(&self) -> Option<&Bytes> {
-        self.custom_key.as_ref().filter(|_| self.is_waiting())
+    /// Returns the key of a [custom](lock_name) contender that the last read has found ahead, unless
+    /// an earlier call has returned it, or this contender no longer waits.
+    pub(crate) fn take_new_custom_key(&mut self) -> Option<Bytes> {
+        let is_new = self.is_waiting() && self.custom_key != self.reported_key;
+        let key = self.custom_key.clone().filter(|_| is_new)?;
+        Some(self.reported_key.insert(key).clone())
     }
 
     /// Returns the id of the call whose result must be passed to [`follow`](Self::follow).

@@ -92,7 +92,7 @@ impl AsyncClient {
                 }
             }
         };
-        deadline.limit(self, polls, Error::TimedOut).await
+        deadline.limit(self, polls).await
     }
 }
 

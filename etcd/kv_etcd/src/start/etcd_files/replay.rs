@@ -304,7 +304,7 @@ impl Request {
         Some(if let Some(grant) = decode(&self.grant) {
             lease::grant(&grant, Caller::NONE, None).ok()?
         } else if let Some(LeaseRevokeRequest { id }) = decode(&self.revoke) {
-            Operation::RevokeLease { id: LeaseId(id) }
+            Operation::revoke_lease(LeaseId(id))
         } else if let Some(put) = decode(&self.put) {
             Operation::Txn(Txn::default().then(kv::put(&put).ok()?))
         } else if let Some(delete) = decode(&self.delete) {

@@ -173,7 +173,7 @@ impl World {
             violated!("a renewed lease never expires", "lease {id} has expired");
         }
         self.clients.all[0].dispatcher.forget_lease(renewal);
-        self.begin_call(0, Asked::Write(Operation::RevokeLease { id }));
+        self.begin_call(0, Asked::Write(Operation::revoke_lease(id)));
         self.pull(0);
         self.serve_until(SLACK, |world| !world.has_lease(id));
     }
