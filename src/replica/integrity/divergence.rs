@@ -12,7 +12,7 @@
 //! without a leader stop. A member that was put back to before cluster version 5 sends no lineage, so
 //! each received snapshot is checked too.
 //!
-//! A rejection carries only the last 256 terms, and none if either node runs release 0.5.
+//! A rejection carries only the last 256 terms.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;

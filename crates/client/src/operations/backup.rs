@@ -157,9 +157,7 @@ impl AsyncClient {
     /// its checksum is verified and it is synced, so a file with that name is always complete. The
     /// client's timeout applies to each chunk, and the download starts again if its node fails.
     /// `kvstore::Restore` turns the file into a new cluster. The reply's `revision` is that of the
-    /// file, so a watch from the next revision gets exactly the writes that the file lacks. That
-    /// holds only if a node of 0.6 or later serves the backup: an older one can report a later
-    /// revision.
+    /// file, so a watch from the next revision gets exactly the writes that the file lacks.
     ///
     /// A separate thread does the work, so the executor never waits for the disk. Dropping the future
     /// ends the download. While authentication is on, the call needs the role `root`.

@@ -208,8 +208,7 @@ impl AsyncClient {
     ///
     /// The call first gives the user `root` its role. With `root_password`, it replaces that user
     /// by one that has this password. Without it, the client's certificate must be for `root`, and
-    /// the nodes must take their users from certificates. Nodes of release 0.5 cannot confirm that,
-    /// so they need the password.
+    /// the nodes must take their users from certificates.
     ///
     /// # Errors
     /// [`Rejection::Invalid`], before any change, if there is neither a password nor such a

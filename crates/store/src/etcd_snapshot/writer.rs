@@ -47,7 +47,7 @@ impl EtcdSnapshotWriter {
         let revision = state.revision();
         let end = revision.next();
         let last_entry = (state.leases.term(), state.index());
-        // Release 0.5 ignores the limits, and would read another state from the same file.
+        // The format of a backup has the limits only from cluster version 6 on.
         let limits = (state.rules_version != 0).then_some(state.changes().limits);
         let is_corrupt = Arc::default();
         let buckets = [

@@ -44,7 +44,7 @@ const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
 const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
 /// The bytes that each revision adds to the size of the history besides its pairs, and the further
 /// bytes if it has an attribution. Together they are the size of a [`Mark`]. They are separate
-/// because nodes of release 0.5 count only the first, and all nodes must compact alike.
+/// because cluster versions below 6 count only the first, and a replay must compact alike.
 const MARK_BYTES: u64 = 40;
 const ATTRIBUTION_BYTES: u64 = 8;
 /// The hash seeds (domains) of one change, of the whole history and of one attribution.

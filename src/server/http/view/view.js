@@ -80,7 +80,7 @@ class Stream {
   onState(report, steps) {
     const { node, cluster_id } = report.state;
     this.rejection = null;
-    // A node that is waiting for a cluster, or that runs an older release, reports no id.
+    // A node that is waiting for a cluster reports no id.
     clusterId ??= cluster_id;
     if (cluster_id && cluster_id !== clusterId) {
       // The page shows the cluster that is at its own address.

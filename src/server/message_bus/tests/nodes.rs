@@ -287,7 +287,7 @@ fn rejection_of_an_outdated_node_names_the_release_to_install() {
     world.settle();
     let rejection = outdated.receive_reject();
     assert_eq!(rejection.reason, RejectReason::ClusterVersion);
-    assert!(rejection.message.starts_with("node 2 cannot take part: it needs kvstore 0.4"));
+    assert!(rejection.message.starts_with("node 2 cannot take part: it needs kvstore 0.6"));
     world.pass(3_000);
     assert_eq!(world.inbound(1), []);
 }

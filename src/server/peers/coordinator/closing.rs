@@ -10,7 +10,7 @@ use kvstore_wire::entry::Member;
 use super::Peers;
 use crate::server::peers::addresses::min_pause;
 use crate::server::peers::effect::Effect;
-use crate::server::peers::trust::{CloneCheck, Witness, hello_checks, rejections, release_0_5};
+use crate::server::peers::trust::{CloneCheck, Witness, hello_checks, rejections};
 
 impl Peers {
     /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
@@ -67,7 +67,7 @@ impl Peers {
             rejection.sender = Some(Box::new(self.hello(connection)));
             rejection.history = Some(Box::new(self.view.history()));
         }
-        release_0_5::for_receiver(receiver, rejection)
+        rejection
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `slot`. The caller
@@ -80,7 +80,7 @@ impl Peers {
         slot: Option<usize>,
         rejection: &Reject,
     ) -> Option<LogIndex> {
-        let reason = release_0_5::reason_of(rejection);
+        let reason = rejection.reason;
         if reason == RejectReason::WrongCluster
             && let Some(dialler) = slot.map(|slot| &self.book[slot])
             && self.is_member()

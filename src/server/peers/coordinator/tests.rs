@@ -425,7 +425,7 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
-        (with(1, 3), "it needs kvstore 0.4 or later"),
+        (with(1, 3), "it needs kvstore 0.6 or later"),
         (with(5, 6), "install kvstore 0.5 on every node first"),
     ] {
         let rejection = rejected(hello);
@@ -436,7 +436,7 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
             "{rejection:?}"
         );
     }
-    let removed = PeerHello { versions: VersionRange { lowest: 0, highest: 0 }, ..hello(4, 1) };
+    let removed = PeerHello { versions: VersionRange { lowest: 5, highest: 6 }, ..hello(4, 1) };
     assert_eq!(
         rejected(removed).reason,
         RejectReason::Removed,
@@ -458,7 +458,7 @@ fn outdated_node_that_is_dialled_is_rejected_and_not_reported_dead() {
     peers.on_dial(0, connection(1));
     let rejection = peers.on_hello(at(101), connection(1), Some(0), outdated).unwrap_err();
     assert_eq!(rejection.reason, RejectReason::ClusterVersion);
-    assert!(rejection.message.starts_with("node 2 cannot take part: it needs kvstore 0.4"));
+    assert!(rejection.message.starts_with("node 2 cannot take part: it needs kvstore 0.6"));
     peers.on_closed(at(102), connection(1));
     assert!(!peers.end_turn().contains(&Effect::Dead(member(2))));
 }

@@ -16,6 +16,10 @@ use litemap::LiteMap;
 use super::membership::MembershipView;
 use super::proof::NodeKey;
 
+/// The releases whose data this build opens, but whose nodes it rejects as peers, because they do not
+/// know all of its messages. Each is given as its highest cluster version.
+const FORMER_RELEASES: std::ops::Range<u32> = 4..6;
+
 /// The facts about this node that it sends to other nodes in its hello.
 #[derive(Debug)]
 pub struct LocalIdentity {
@@ -261,10 +265,26 @@ impl ClusterView {
         LineageReport { lineage: self.lineage.clone(), committed, has_leader: self.has_leader }
     }
 
-    /// Returns whether the sender of `hello` supports only cluster versions that this build has
-    /// dropped.
+    /// Returns whether the sender of `hello` runs a release that this build cannot run beside, at
+    /// any cluster version.
     pub(crate) fn is_too_old(&self, hello: &PeerHello) -> bool {
-        hello.versions.highest < self.identity.versions.lowest
+        let release = hello.versions.highest;
+        release < self.identity.versions.lowest || FORMER_RELEASES.contains(&release)
+    }
+
+    /// Rejects a node that is [too old](Self::is_too_old).
+    pub(crate) fn check_release(&self, hello: &PeerHello) -> ConnectionResult {
+        if !self.is_too_old(hello) {
+            return Ok(());
+        }
+        let current = self.membership.configurations.last().map_or(0, |it| it.cluster_version);
+        let message = format!(
+            "node {} cannot take part: it needs kvstore {} or later. To skip a release, stop all \
+             nodes, and start them with the new one",
+            self.label(hello.node),
+            Release(current.max(FORMER_RELEASES.end))
+        );
+        Err(Reject::new(RejectReason::ClusterVersion, message))
     }
 
     /// Rejects a node that has not proven the key that is recorded for the member that it claims to
@@ -364,14 +384,7 @@ impl ClusterView {
                 Reject::new(RejectReason::ClusterVersion, message)
             })
         };
-        if self.is_too_old(hello) {
-            let lowest = Release(self.identity.versions.lowest);
-            let message = format!(
-                "node {} cannot take part: it needs kvstore {lowest} or later",
-                self.label(hello.node)
-            );
-            return Err(Reject::new(RejectReason::ClusterVersion, message));
-        }
+        self.check_release(hello)?;
         // The latest configuration counts, committed or not. Versions only rise, so it has the
         // highest.
         if let Some(latest) = self.membership.configurations.last() {

@@ -11,7 +11,6 @@ use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason}
 use kvstore_wire::entry::{Member, MemberRecord};
 
 use super::clone_check::CloneCheck;
-use super::release_0_5::TAKEN_ID;
 use super::witnesses::Witnesses;
 use crate::server::peers::addresses::{AddressBook, Dialler};
 use crate::server::peers::identity::{ClusterView, MembershipView, old_directory_hint};
@@ -26,6 +25,8 @@ pub(crate) fn may_link(
     slot: Option<usize>,
     hello: &PeerHello,
 ) -> ConnectionResult {
+    // This comes first, because a release that is too old cannot decode every other rejection.
+    view.check_release(hello)?;
     if hello.node == view.local_id() {
         let message = format!(
             "id {} is already used by this node; give each node a different id",
@@ -99,8 +100,7 @@ pub(crate) fn belongs(
     book: &AddressBook,
     hello: &PeerHello,
 ) -> ConnectionResult {
-    let cluster = view.membership.join_record.map(|record| record.cluster);
-    if hello.cluster.is_none() || (hello.cluster != cluster && view.is_too_old(hello)) {
+    if hello.cluster.is_none() || view.is_too_old(hello) {
         // Check an outsider's version first, so that the operator is not advised to invite a node
         // that cannot take part, or to correct its peer list.
         view.check_cluster_version(hello)?;
@@ -284,7 +284,7 @@ fn rejection_of_newcomer(
     }
     let message = match record {
         Some(record) => format!(
-            "id {id} {TAKEN_ID}{}. Start node {} with that directory or, \
+            "id {id} belongs to another data directory{}. Start node {} with that directory or, \
              if it is lost, replace the member{}",
             if record.address.is_empty() {
                 String::new()

@@ -8,13 +8,11 @@
 //! | `clone_check` | Does this node itself run on a clone of a data directory? |
 //! | `rivals` | Does another cluster, or a later state of this one, claim this node's address? |
 //! | `witnesses` | What do the members that reject this node say about their logs? |
-//! | `release_0_5` | How does a member of the previous release put a rejection? |
 
 mod clone_check;
 pub(super) mod hello_checks;
 mod moved_members;
 pub(super) mod rejections;
-pub(super) mod release_0_5;
 mod rivals;
 mod witnesses;
 

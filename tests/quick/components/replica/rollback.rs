@@ -27,6 +27,23 @@ fn commit_that_no_write_follows_survives_a_kill() {
 }
 
 #[test]
+fn cluster_that_skips_releases_rises_to_the_highest_version_and_keeps_its_data() {
+    for cluster_version in [4, 5, 6] {
+        let mut world = with_put(cluster_version);
+        for node in 0..3 {
+            world.kill(node);
+            world.free[node].versions.set(VersionRange::SUPPORTED);
+        }
+        (0..3).for_each(|node| world.restart(node));
+        world.pass(3_000);
+        for node in 0..3 {
+            assert_eq!(world.node(node).cluster_version(), VersionRange::SUPPORTED.highest);
+            assert_eq!(world.node(node).state().get(b"key"), Some("value".into()));
+        }
+    }
+}
+
+#[test]
 fn nothing_new_is_stored_or_sent_in_cluster_version_4() {
     let mut world = with_put(4);
     world.snapshot_now(0);

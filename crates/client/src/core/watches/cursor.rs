@@ -22,7 +22,7 @@ pub struct WatchOptions {
     pub from: Revision,
     /// Whether each event includes the pair that it replaced or deleted.
     pub previous: bool,
-    /// Whether to fill in [`Changes::attribution`]. A node of release 0.5 rejects such a watch.
+    /// Whether to fill in [`Changes::attribution`].
     pub attribution: bool,
 }
 

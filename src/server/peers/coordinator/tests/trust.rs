@@ -80,26 +80,20 @@ fn joining_node_that_was_rejected_as_an_old_copy_makes_no_link_of_an_earlier_con
 }
 
 #[test]
-fn member_of_0_5_gets_the_old_reasons_and_is_understood() {
-    let peers = bootstrapped(1);
-    let old = PeerHello { versions: VersionRange { lowest: 4, highest: 5 }, ..hello(2, 1) };
-    let taken = PeerHello { cluster: None, incarnation: Incarnation(99), ..old.clone() };
-    for (rejection, sent, understood) in [
-        (peers.may_link(None, &taken).unwrap_err(), RejectReason::Removed, RejectReason::TakenId),
-        (
-            Reject::new(RejectReason::Diverged, ""),
-            RejectReason::Contradiction,
-            RejectReason::Diverged,
-        ),
-        (
-            Reject::new(RejectReason::SenderIsOldCopy, ""),
-            RejectReason::Contradiction,
-            RejectReason::Contradiction,
-        ),
-        (Reject::new(RejectReason::OldBoot, ""), RejectReason::OldBoot, RejectReason::OldBoot),
-    ] {
-        let rejection = peers.address_to(connection(1), &old, rejection);
-        assert_eq!((rejection.reason, &rejection.history), (sent, &None));
-        assert_eq!(crate::server::peers::trust::release_0_5::reason_of(&rejection), understood);
+fn node_of_0_5_gets_only_the_upgrade_hint_although_it_supports_the_cluster_version() {
+    let mut peers = bootstrapped(1);
+    let of_release =
+        |highest| PeerHello { versions: VersionRange { lowest: 4, highest }, ..hello(2, 1) };
+    let member = of_release(5);
+    let with_taken_id = PeerHello { cluster: None, incarnation: Incarnation(99), ..member.clone() };
+    for old in [member, with_taken_id] {
+        let rejection = connect_and_confirm(&mut peers, at(0), 1, old.clone()).unwrap_err();
+        let message = "node 2 cannot take part: it needs kvstore 0.6 or later. To skip a release, \
+                       stop all nodes, and start them with the new one";
+        assert_eq!(
+            peers.address_to(connection(1), &old, rejection),
+            Reject::new(RejectReason::ClusterVersion, message)
+        );
     }
+    assert_eq!(connect_and_confirm(&mut peers, at(0), 1, of_release(6)), Ok(()));
 }
