@@ -17,7 +17,6 @@ mod arguments;
 mod backup;
 mod bench;
 mod commands;
-mod denial;
 mod events;
 mod export_file;
 mod failure;
@@ -62,7 +61,6 @@ pub fn run(
     let command = &arguments.command;
     let mut output = Output::new(settings.json, settings.is_backup_to_stdout(command));
     output.unreachable_hint = settings.unreachable_hint();
-    output.denial = denial::explain(command, settings);
     output.is_write_named = settings.write_id.is_some();
     let result = commands::run(command, settings, definition, &mut output).and_then(|status| {
         ignore_broken_pipe(output.flush())?;

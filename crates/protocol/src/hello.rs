@@ -10,7 +10,7 @@
 //!              | nonce u128 | signature (64 bytes) | option endorsement (32 bytes)
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
-//! ClientHello  protocol version u32
+//! ClientHello  protocol version u32 | optionally: wants explanations bool
 //! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64
 //!              | term u64 | leader option u64 | list of (id u64, address string)
 //!              | cluster version u32 | protocol version u32 | election timeout in ms u32
@@ -224,13 +224,15 @@ formats! { part Confirmation }
 pub struct ClientHello {
     /// The client's [`PROTOCOL_VERSION`], or 0 for a build from before the first release.
     pub protocol_version: u32,
+    /// Whether the client can decode [`ResponseBody::Denied`](crate::client::ResponseBody::Denied).
+    pub wants_explanations: bool,
 }
 
-layout! { struct ClientHello { ; protocol_version } }
+layout! { struct ClientHello { ; protocol_version, wants_explanations } }
 
 impl ClientHello {
     /// The hello of this build.
-    pub const CURRENT: Self = Self { protocol_version: PROTOCOL_VERSION };
+    pub const CURRENT: Self = Self { protocol_version: PROTOCOL_VERSION, wants_explanations: true };
 
     /// Appends the encoded hello to `out`.
     pub fn encode(&self, out: &mut Writer) {
@@ -247,7 +249,7 @@ impl ClientHello {
     /// # Errors
     /// Returns the rejection for a client with another protocol version.
     pub fn check_version(self) -> ConnectionResult {
-        if self == Self::CURRENT {
+        if self.protocol_version == PROTOCOL_VERSION {
             return Ok(());
         }
         let message = format!(

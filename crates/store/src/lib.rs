@@ -89,7 +89,7 @@ use store::Hash64;
 pub use store::{End, Pair, Span};
 use txn::Plan;
 pub use txn::oldest_read;
-pub use users::{MAX_TOKENS, Permissions, Users};
+pub use users::{MAX_TOKENS, Need, Permissions, Users};
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed
 /// (domain).

@@ -159,7 +159,7 @@ impl Replica {
         let needs_users = self.authorizer().awaits_root() || pending.needs_authentication;
         let authorize = move |state: &StateMachine| {
             if needs_users && !state.users().is_enabled() {
-                return Err(AuthError::Denied);
+                return Err(AuthError::DENIED);
             }
             state.require_root(&pending.author)?;
             Ok(audit::user_of(&pending.author, state.users()))

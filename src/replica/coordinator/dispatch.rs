@@ -80,8 +80,18 @@ impl Replica {
         if denial == Some(Denial::Wait) && matches!(pending.request.body, RequestBody::Write(_)) {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
-        pending.awaits_authorization =
-            timing != Timing::Read && self.needs_read_index_for_user(&pending)?;
+        let check = if timing == Timing::Read {
+            Ok(false)
+        } else {
+            self.needs_read_index_for_user(&pending)
+        };
+        pending.awaits_authorization = match check {
+            Ok(awaits_authorization) => awaits_authorization,
+            Err(error) => {
+                self.respond(waiter, self.authorizer().rejection(&pending, error));
+                return Ok(());
+            }
+        };
         match timing {
             _ if pending.awaits_authorization => self.on_read(now, pending)?,
             Timing::Now if self.follows_a_grant(&pending) => self.leases.arrived.push(pending),

@@ -3,8 +3,8 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex};
+use kvstore_protocol::client::Request;
 use kvstore_protocol::client::users::Author;
-use kvstore_protocol::client::{Request, ResponseBody};
 use kvstore_protocol::peer::{JoinRequest, LineageReport, PeerMessage};
 use kvstore_raft::{LinkEvent, Message};
 use kvstore_storage::WriteResult;
@@ -64,7 +64,7 @@ impl Replica {
             PeerMessage::RelayResponse(relayed) => {
                 // Only a successful response shows that the sender still leads. A former leader has
                 // only a few results left to send, but it can keep rejecting requests indefinitely.
-                if !matches!(relayed.response.body, ResponseBody::Error(_)) {
+                if !relayed.response.body.is_error() {
                     self.raft.on_still_leading(from);
                 }
                 // Tell Raft how far the leader has applied, so that the client can read its write

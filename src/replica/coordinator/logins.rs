@@ -99,17 +99,21 @@ impl Replica {
     fn on_password_matched(
         &mut self,
         now: Instant,
-        pending: PendingRequest,
+        mut pending: PendingRequest,
         hash: Secret,
     ) -> RequestResult {
         let waiter = pending.waiter();
-        if let RequestBody::Journal(JournalRequest::ReadAs { name, .. }) = pending.request.body {
+        if let RequestBody::Journal(JournalRequest::ReadAs { name, .. }) = &pending.request.body {
             // The users may have changed while the password was being checked.
             self.authorizer().check_users_are_known()?;
-            if self.state.users().hash_of(&name) != Some(&hash) {
+            if self.state.users().hash_of(name) != Some(&hash) {
                 return Err(AuthError::WrongPassword.into());
             }
-            self.state.require_root(&Author::Name(name))?;
+            pending.author = Author::Name(name.clone());
+            if let Err(error) = self.state.require_root(&pending.author) {
+                self.respond(waiter, self.authorizer().rejection(&pending, error.into()));
+                return Ok(());
+            }
             let recorder = &mut self.observations.event_log.recorder;
             let journal = recorder.serve(now, self.raft.term(), JournalRequest::Read, None)?;
             self.respond(waiter, ResponseBody::Journal(journal));

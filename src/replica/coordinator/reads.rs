@@ -112,8 +112,10 @@ impl Replica {
         let waiter = pending.waiter();
         let mut work_bytes = 0;
         let estimate = if pending.is_overdue(now) { 0 } else { pending.work_bytes };
-        let error = if pending.is_abandoned_scan(now) {
-            busy("the deadline passed while the read waited for other expensive reads")
+        let rejection = if pending.is_abandoned_scan(now) {
+            ResponseBody::Error(busy(
+                "the deadline passed while the read waited for other expensive reads",
+            ))
         } else if let Err(error) = self.authorizer().authorize(&pending) {
             // The users have changed since this stale read arrived, and this node may not have
             // applied its login yet. Route the read again, so that it waits for a read index and is
@@ -122,7 +124,7 @@ impl Replica {
                 self.serve(now, pending);
                 return estimate;
             }
-            error
+            self.authorizer().rejection(&pending, error)
         } else if pending.awaits_authorization {
             self.serve(now, pending);
             return 0;
@@ -135,7 +137,7 @@ impl Replica {
             }
             return work_bytes;
         };
-        self.reject(waiter, error);
+        self.respond(waiter, rejection);
         // Count the estimated work even for a rejection, because checking the permissions of a scan
         // can take as long as the scan itself.
         estimate.max(ITEM_BYTES as u64)

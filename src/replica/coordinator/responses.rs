@@ -30,7 +30,7 @@ impl Replica {
     ) -> RequestResult {
         let result_bytes = body.payload_bytes();
         *work_bytes += result_bytes as u64;
-        if result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {
+        if result_bytes > max_bytes && !body.is_error() {
             return Err(RequestError::Store(StoreError::ResultTooLarge));
         }
         self.respond(waiter, body);

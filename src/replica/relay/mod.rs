@@ -245,9 +245,19 @@ impl Relay {
 
     /// Takes the responses to relayed requests out of `responses`, and sends what the links have
     /// capacity for.
-    pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut dyn Transport) {
+    pub(super) fn send(
+        &mut self,
+        cluster_version: u32,
+        responses: &mut Responses,
+        transport: &mut dyn Transport,
+    ) {
         if self.owes_responses() {
-            for response in responses.take_of(ClientConnection::RELAY) {
+            for mut response in responses.take_of(ClientConnection::RELAY) {
+                if cluster_version < ResponseBody::EXPLANATION_VERSION
+                    && let Some(plain) = response.body.without_explanation()
+                {
+                    response.body = plain;
+                }
                 self.send_response(response, transport);
             }
         }

@@ -119,7 +119,7 @@ impl Responder<'_> {
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
         if let Some(kind) = waiter.trace.kind {
             let result_bytes = body.payload_bytes();
-            let has_failed = matches!(body, ResponseBody::Error(_));
+            let has_failed = body.is_error();
             self.responses.finished.push(FinishedCall { waiter, kind, result_bytes, has_failed });
         }
         self.responses.reached_limits.extend(reached_limit(&body).map(str::to_owned));

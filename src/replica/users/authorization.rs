@@ -22,7 +22,7 @@
 use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, UserQuery, UserReport};
-use kvstore_protocol::client::{RequestBody, RequestError, RequestResult};
+use kvstore_protocol::client::{RequestBody, RequestError, RequestResult, ResponseBody};
 use kvstore_raft::Raft;
 use kvstore_store::StateMachine;
 
@@ -105,7 +105,7 @@ impl Authorizer<'_> {
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
             let is_denied = pending.needs_authentication && self.is_open();
-            return if is_denied { Err(AuthError::Denied.into()) } else { Ok(()) };
+            return if is_denied { Err(AuthError::DENIED.into()) } else { Ok(()) };
         }
         let body = &request.body;
         if needs_no_user(pending) {
@@ -148,6 +148,17 @@ impl Authorizer<'_> {
             Err(error) => Err(error),
             Ok(()) => Ok(false),
         }
+    }
+
+    /// Returns the response to a request whose check has just failed with `error`. It explains a
+    /// denial.
+    pub(crate) fn rejection(&self, pending: &PendingRequest, error: RequestError) -> ResponseBody {
+        if error == AuthError::DENIED.into()
+            && let Some(why) = self.state.explain_denial(&pending.author, &pending.request.body)
+        {
+            return ResponseBody::Denied(why);
+        }
+        ResponseBody::Error(error)
     }
 
     /// Responds to the `query` of a request that has been authorized.

@@ -72,7 +72,7 @@ use kvstore_protocol::client::{
     KEY_BYTES_PER_WATCH, KeyRange, RequestError, RequestResult, ResponseBody, StoreError,
 };
 use kvstore_raft::Raft;
-use kvstore_store::{History, Span, StateMachine, check_not_empty};
+use kvstore_store::{History, Need, Permissions, Span, StateMachine, check_not_empty};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
 use round_robin::RoundRobin;
@@ -390,15 +390,17 @@ impl Watches {
             return;
         }
         let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
-            let verdict = state.require(&cursor.author, |user| {
-                cursor.next.revision >= cursor.first_recent
-                    && user.may_read(&cursor.keys.to_range())
-            });
-            Some((id, verdict.err()?))
+            let check = |user: &Permissions| {
+                user.check_read(&cursor.keys.to_range())?;
+                if cursor.next.revision < cursor.first_recent { Err(Need::Root) } else { Ok(()) }
+            };
+            let error = ResponseBody::Error(state.require(&cursor.author, check).err()?.into());
+            Some((id, state.explain(&cursor.author, check).map_or(error, ResponseBody::Denied)))
         }));
         let mut out = Output::new(transport, header);
-        for ((client, id), error) in forbidden {
-            self.fail(client, id, error.into(), &mut out);
+        for ((client, id), rejection) in forbidden {
+            self.cancel(client, id);
+            out.stream(client, id, rejection);
         }
         self.counters.ended += out.errors;
     }

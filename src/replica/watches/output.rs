@@ -38,7 +38,7 @@ impl<'a> Output<'a> {
             ResponseBody::Events { events, .. } | ResponseBody::AttributedEvents { events, .. } => {
                 self.events += events.len() as u64
             }
-            ResponseBody::Error(_) => self.errors += 1,
+            body if body.is_error() => self.errors += 1,
             _ => {}
         }
         self.transport.stream(client, &self.header.response(id, body));

@@ -73,6 +73,8 @@ struct ClientState {
     /// Whether the client is a proxy that passes on the calls of this node's gateway or of a guest.
     /// Its connection, input and output count against no shared limit.
     is_proxy: bool,
+    /// Whether the client can decode the explanation of a denial.
+    wants_explanations: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer
@@ -303,13 +305,15 @@ impl Clients {
         } else {
             (connections.identify(id)?, connections.peer_address(id))
         };
-        decode_all("client hello", payload, ClientHello::decode)?.check_version()?;
+        let hello = decode_all("client hello", payload, ClientHello::decode)?;
+        hello.check_version()?;
         let account = certified.account;
         let mut client = ClientState {
             certified,
             address,
             account,
             is_proxy: connections.is_proxy(id),
+            wants_explanations: hello.wants_explanations,
             active_at: connections.now(),
             ..ClientState::default()
         };

@@ -18,6 +18,7 @@ use kvstore_core::time::Duration;
 use kvstore_net::{ConnectionId, Stream};
 use kvstore_protocol::client::{Outcome, RequestError, Response, ResponseBody};
 use kvstore_wire::MAX_RESPONSE_BYTES;
+use kvstore_wire::Writer;
 use kvstore_wire::frame::{self, FrameKind};
 use kvstore_wire::layout::to_bytes;
 
@@ -43,6 +44,16 @@ const FLUSH_BYTES: u64 = 4 << 20;
 /// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also
 /// take time.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
+
+impl ClientState {
+    /// Appends the frame of `response` to `output`, in a form that this client can decode.
+    fn encode(&self, response: &Response, output: &mut Writer) {
+        let plain = response.body.without_explanation().filter(|_| !self.wants_explanations);
+        let plain = plain.map(|body| Response { body, ..*response });
+        let response = plain.as_ref().unwrap_or(response);
+        frame::encode(FrameKind::Response, output, |out| response.encode(out));
+    }
+}
 
 impl Clients {
     /// Encodes a response into a client's output buffer. If the buffer is full, withholds the
@@ -110,7 +121,7 @@ impl Clients {
         if is_large {
             reserve_output(stream, bytes + SMALL_RESPONSE_BYTES);
         }
-        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        client.encode(response, stream.output());
         if is_large {
             client.count_output(id, &mut self.output, stream.unsent());
         }
@@ -178,7 +189,7 @@ impl Clients {
             return;
         };
         let before = stream.unsent();
-        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        client.encode(response, stream.output());
         client.stream_window.on_queued(stream.unsent() - before, stream.unsent());
         client.active_at = now;
         client.count_output(id, &mut self.output, stream.unsent());
@@ -336,7 +347,7 @@ fn held_bytes(response: &Response) -> usize {
         ResponseBody::Error(RequestError::Malformed(message) | RequestError::TooLarge(message)) => {
             message.len()
         }
-        ResponseBody::Error(_) => 0,
+        ResponseBody::Error(_) | ResponseBody::Denied(_) => 0,
         ResponseBody::Written {
             outcome: Outcome::Mismatch { current: Some(value), .. }, ..
         } => response.body.payload_bytes() + value.len(),

@@ -88,7 +88,7 @@ impl RequestCounts {
 
     /// Counts a response by its result.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
-        use ResponseBody::{Error, Lease, Outline, Range, Txn, Value, Written};
+        use ResponseBody::{Denied, Error, Lease, Outline, Range, Txn, Value, Written};
         let result = match body {
             Value(None)
             | Lease(None)
@@ -111,6 +111,7 @@ impl RequestCounts {
                 RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost,
             ) => Verdict::NoLeader,
             Error(_)
+            | Denied(_)
             | Written {
                 outcome: Outcome::Failed(_) | Outcome::NotANumber | Outcome::Overflow,
                 ..

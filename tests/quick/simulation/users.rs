@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{Completion, Dispatcher};
+use kvstore::client::{Error, Rejection};
 use kvstore::unstable::replica::{UserOptions, hash_password};
 use kvstore_core::time::Duration;
 use kvstore_protocol::client::users::{
@@ -211,7 +211,13 @@ impl UserModel {
             (Ok(response), Asked::Get { .. } | Asked::Scan { .. }) => {
                 self.check_allowed(record, response.index.0)
             }
-            (Err(Error::Store(StoreError::Auth(error))), asked) => {
+            (
+                Err(
+                    error @ (Error::Store(StoreError::Auth(_))
+                    | Error::Rejected { reason: Rejection::Denied, .. }),
+                ),
+                asked,
+            ) => {
                 let may_be_stale = matches!(
                     asked,
                     Asked::Get { stale: true, .. }
@@ -219,7 +225,7 @@ impl UserModel {
                         | Asked::Backup(_)
                 );
                 let mut possible = self.since(if may_be_stale { 0 } else { floor });
-                if *error != AuthError::Denied
+                if matches!(error, Error::Store(_))
                     || possible.all(|permissions| permissions.allow(record))
                 {
                     violated!("permitted calls are not denied", "{record:?} failed with {error:?}");

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
-use kvstore::client::{Client, Error, KeyRange, Options, StoreError, UnknownReason, WatchOptions};
+use kvstore::client::{
+    Client, Error, KeyRange, Options, Rejection, StoreError, UnknownReason, WatchOptions,
+};
 use kvstore::unstable::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
@@ -130,6 +132,10 @@ fn failure(error: AuthError) -> Error {
     Error::Store(StoreError::Auth(error))
 }
 
+fn denial(user: &str, permission: &str) -> Option<Error> {
+    Some(Rejection::Denied.error(format!("the user {user:?} needs {permission}")))
+}
+
 /// Runs `kv_client` with `user` in its environment.
 fn kv_with_variable(cluster: &Cluster, user: &str, words: &str) -> Result<ProcessOutput> {
     kv_with_input(cluster, user, words, "")
@@ -146,7 +152,7 @@ fn kv_with_input(cluster: &Cluster, user: &str, words: &str, input: &str) -> Res
 fn assert_verdict(output: &ProcessOutput, error: Option<AuthError>) {
     assert_eq!(output.status == 0, error.is_none(), "{output:?}");
     let text = error.map(|error| match error {
-        AuthError::Denied => "permission denied".to_owned(),
+        AuthError::DENIED => "permission denied".to_owned(),
         error => error.to_string(),
     });
     assert!(text.is_none_or(|text| output.stderr.contains(&text)), "{output:?}");
@@ -260,7 +266,7 @@ fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<(
         &backup,
         "bench --clients 2 --seconds 1",
     ] {
-        assert_verdict(&kv_with_variable(&cluster, &app, words)?, Some(AuthError::Denied));
+        assert_verdict(&kv_with_variable(&cluster, &app, words)?, Some(AuthError::DENIED));
         // The flag overrides the variable.
         assert_verdict(&kv_with_variable(&cluster, &app, &format!("--user {root} {words}"))?, None);
     }
@@ -315,8 +321,12 @@ fn watch_and_lease_outlast_a_failover_and_a_new_login_but_not_a_revocation() -> 
 
     change_users(&cluster, leader, UserChange::DeleteRole(APP.into()))?;
     root.put("app/after the revocation", "")?;
-    assert_eq!(watcher.next_timeout(TIMEOUT).err(), Some(failure(AuthError::Denied)));
-    assert_eq!(app.renew_lease(lease.id()).err(), Some(failure(AuthError::Denied)));
+    assert_eq!(
+        watcher.next_timeout(TIMEOUT).err(),
+        denial(APP, r#"read permission for the prefix "app/""#)
+    );
+    let permission = format!("write permission for all keys of lease {}", lease.id());
+    assert_eq!(app.renew_lease(lease.id()).err(), denial(APP, &permission));
     Ok(())
 }
 
@@ -403,7 +413,7 @@ fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<
 fn common_name_is_no_user_without_client_cert_auth() -> Result<()> {
     let (cluster, files) = closed_with_tls(false)?;
     let kv = |words: &str| kv_as(&cluster, files.path(), "root", words);
-    assert_verdict(&kv("put app/a 1")?, Some(AuthError::Denied));
+    assert_verdict(&kv("put app/a 1")?, Some(AuthError::DENIED));
     assert_verdict(&kv(&format!("--user {APP}:{APP_PASSWORD} put app/a 1"))?, None);
     Ok(())
 }
@@ -424,7 +434,7 @@ fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result
         &format!("put app/a 1 --lease {lease}"),
     ] {
         let denied = kv(APP, words)?;
-        assert_verdict(&denied, Some(AuthError::Denied));
+        assert_verdict(&denied, Some(AuthError::DENIED));
         ensure!(!denied.text().contains("1234") && !denied.stderr.contains("1234"), "{denied:?}");
     }
     assert_verdict(&kv(APP, "--client-id app/job --seq 1 put app/a 1")?, None);
@@ -436,8 +446,8 @@ fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result
 fn connection_without_a_certificate_cannot_claim_a_name() -> Result<()> {
     let claim = Requester::user(Proof::Certificate(ROOT.into()));
     assert_eq!(
-        call(&closed(1)?, 0, claim, RequestBody::ListLeases)?,
-        ResponseBody::Error(AuthError::Denied.into())
+        call(&closed(1)?, 0, claim, RequestBody::ListLeases)?.without_explanation(),
+        Some(ResponseBody::Error(AuthError::DENIED.into()))
     );
     Ok(())
 }
@@ -531,7 +541,7 @@ fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Resul
         assert_eq!(cluster.client()?.get("app/a").err(), Some(failure(AuthError::NoUser)));
         let app = client_as(&cluster, APP, APP_PASSWORD)?;
         assert_eq!(app.get("app/a")?.value, Some("1".into()));
-        assert_eq!(app.get("a").err(), Some(failure(AuthError::Denied)));
+        assert_eq!(app.get("a").err(), denial(APP, r#"read permission for the key "a""#));
         let with_old_token = Requester::user(Proof::Token(Secret::new(ROOT_TOKEN)));
         assert_eq!(
             call(&cluster, 0, with_old_token, RequestBody::ListLeases)?,
@@ -575,7 +585,10 @@ fn user_with_a_prefix_is_completed_by_a_repeat_and_gives_no_user_more_than_that(
     assert!(!add("web", "first", "web/")?.value);
     let web = client_as(&cluster, "web", "first")?;
     web.put("web/a", "1")?;
-    assert_eq!(web.put("app/a", "1").err(), Some(failure(AuthError::Denied)));
+    assert_eq!(
+        web.put("app/a", "1").err(),
+        denial("web", r#"write permission for the key "app/a""#)
+    );
     assert_eq!(web.whoami()?.value.as_deref(), Some("web"));
 
     root.add_role("shared")?;
@@ -663,7 +676,7 @@ fn certificate_of_root_turns_authentication_on_without_any_password() -> Result<
     assert_eq!(kv(ROOT, "user list")?.text(), "root\nwriter\n");
     assert_eq!(kv("writer", "whoami")?.text(), "writer\n");
     assert_verdict(&kv("writer", "put app/a 1")?, None);
-    assert_verdict(&kv("observer", "get app/a")?, Some(AuthError::Denied));
+    assert_verdict(&kv("observer", "get app/a")?, Some(AuthError::DENIED));
     Ok(())
 }
 

@@ -238,6 +238,9 @@ pub enum Rejection {
     Malformed,
     /// The request needs a later release on the nodes, or a later cluster version.
     Unsupported,
+    /// The user's roles do not allow the request. The message names the user and a permission that it
+    /// lacks.
+    Denied,
     /// A leadership transfer was rejected or aborted.
     TransferFailed,
     /// A membership change was rejected.
@@ -263,6 +266,7 @@ impl Rejection {
             Self::NoSpace => "no space: ",
             Self::Malformed => "rejected as malformed: ",
             Self::Unsupported => "unsupported: ",
+            Self::Denied => "permission denied: ",
             Self::TransferFailed => "leadership transfer failed: ",
         }
     }
@@ -314,6 +318,7 @@ impl Error {
                 Rejection::NoSpace => "no_space",
                 Rejection::Malformed => "malformed",
                 Rejection::Unsupported => "unsupported",
+                Rejection::Denied => "forbidden",
                 Rejection::TransferFailed => "transfer_failed",
                 Rejection::Members => "members",
                 Rejection::NotANumber => "not_a_number",
@@ -461,6 +466,7 @@ mod tests {
                 "leadership transfer failed: why",
                 false,
             ),
+            (Rejection::Denied, "forbidden", "permission denied: why", false),
             (Rejection::Members, "members", "why", false),
             (Rejection::Mismatch, "mismatch", "mismatch: why", false),
         ] {

@@ -9,6 +9,7 @@
 
 mod attempts;
 mod cluster_clock;
+mod denial;
 pub mod dispatcher;
 mod ephemeral_sessions;
 mod error;

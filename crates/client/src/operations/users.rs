@@ -260,9 +260,10 @@ impl AsyncClient {
         match self.whoami().await {
             // The rejection is the result, but has no revision. A request that needs no user
             // supplies it.
-            Err(Error::Store(StoreError::Auth(AuthError::NoUser | AuthError::Denied))) => {
-                self.call(RequestBody::History, |_| Some(true)).await
-            }
+            Err(
+                Error::Store(StoreError::Auth(AuthError::NoUser))
+                | Error::Rejected { reason: Rejection::Denied, .. },
+            ) => self.call(RequestBody::History, |_| Some(true)).await,
             result => Ok(result?.map(|user| user.is_some())),
         }
     }

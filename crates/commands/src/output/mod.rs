@@ -18,7 +18,7 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore_cli::{print_error, shell_word, status_json, write_table};
-use kvstore_client::{AuthError, Error, Members, Reply, WriteId};
+use kvstore_client::{Error, Members, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
 use kvstore_protocol::client::{KeyValue, RangeResult, SessionInfo, StoreError};
@@ -38,8 +38,6 @@ pub(crate) struct Output {
     json: bool,
     /// The advice to append to the error that no node is reachable.
     pub(crate) unreachable_hint: &'static str,
-    /// The text that replaces a node's bare "permission denied" in any error.
-    pub(crate) denial: String,
     /// Whether the user has named the write, so that a cached result may be from an earlier command.
     pub(crate) is_write_named: bool,
 }
@@ -49,13 +47,7 @@ impl Output {
     /// backup is being written to standard output.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
-        Self {
-            out: BufWriter::new(out),
-            json,
-            unreachable_hint: "",
-            denial: String::new(),
-            is_write_named: false,
-        }
+        Self { out: BufWriter::new(out), json, unreachable_hint: "", is_write_named: false }
     }
 
     /// Flushes the buffered output.
@@ -279,7 +271,6 @@ impl Output {
         {
             message += self.unreachable_hint;
         }
-        let message = message.replace(&AuthError::Denied.to_string(), &self.denial);
         // The message may contain text from a node, which must not be able to send escape sequences
         // to the terminal.
         let message = message.replace(char::is_control, " ");

@@ -179,19 +179,25 @@ impl KeyRange {
     }
 }
 
-/// Describes the range for people, as in `the prefix "app/"`.
+/// Describes the range for people, as in `the prefix "app/"`. A precision, as in `{:.64}`, limits
+/// the bytes that are shown of each key.
 impl fmt::Display for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let start = self.start.escape_ascii();
+        let limit = f.precision().unwrap_or(usize::MAX);
+        let quoted = |key: &[u8]| match key.split_at_checked(limit) {
+            Some((shown, [_, ..])) => format!("\"{}\"...", shown.escape_ascii()),
+            _ => format!("\"{}\"", key.escape_ascii()),
+        };
+        let start = quoted(&self.start);
         match &self.end {
-            RangeEnd::Single => write!(f, "the key \"{start}\""),
+            RangeEnd::Single => write!(f, "the key {start}"),
             RangeEnd::Unbounded if matches!(self.start[..], [] | [0]) => f.write_str("all keys"),
-            RangeEnd::Unbounded => write!(f, "the keys from \"{start}\" on"),
+            RangeEnd::Unbounded => write!(f, "the keys from {start} on"),
             RangeEnd::Before(end) if prefix_end(&self.start).as_ref() == Some(end) => {
-                write!(f, "the prefix \"{start}\"")
+                write!(f, "the prefix {start}")
             }
             RangeEnd::Before(end) => {
-                write!(f, "the keys from \"{start}\" to before \"{}\"", end.escape_ascii())
+                write!(f, "the keys from {start} to before {}", quoted(end))
             }
         }
     }

@@ -19,7 +19,7 @@ use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
-use super::users::UserReport;
+use super::users::{AuthError, UserReport};
 use crate::hello::MemberAddress;
 use crate::limited_fields::{Key, Line, Value};
 
@@ -66,6 +66,10 @@ pub enum ResponseBody {
     Sessions(Vec<SessionInfo>),
     /// The request failed. See [`RequestError::is_definite`] for whether it may still take effect.
     Error(RequestError),
+    /// Takes the place of the error [`AuthError::Denied`], for a client that has
+    /// [asked](crate::hello::ClientHello::wants_explanations). The text names the user and the first
+    /// permission that it lacks, and no key that is not in the request.
+    Denied(String),
     /// The requested snapshot is durable on the responding node.
     SnapshotSaved(SnapshotId),
     /// The requested chunk of an export.
@@ -308,6 +312,21 @@ impl Response {
 }
 
 impl ResponseBody {
+    /// The first cluster version in which every member can decode [`Denied`](Self::Denied).
+    pub const EXPLANATION_VERSION: u32 = 7;
+
+    /// Returns whether this response reports that the request has failed.
+    #[must_use]
+    pub fn is_error(&self) -> bool {
+        matches!(self, Self::Error(_) | Self::Denied(_))
+    }
+
+    /// Returns the plain error if this response explains a denial, and otherwise `None`.
+    #[must_use]
+    pub fn without_explanation(&self) -> Option<Self> {
+        matches!(self, Self::Denied(_)).then(|| Self::Error(AuthError::Denied.into()))
+    }
+
     /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per
     /// item.
     #[must_use]
@@ -395,6 +414,7 @@ layout! {
         36 => Journal(journal: Displayed),
         37 => AttributedEvents { events, complete, attributions },
         38 => Log(page),
+        #[since(7)] 39 => Denied(explanation: Line),
     }
 }
 

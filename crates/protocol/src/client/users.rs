@@ -313,11 +313,11 @@ pub enum AuthError {
     /// The token is forged or has ended.
     #[error("the token is invalid or has expired; log in again")]
     InvalidToken,
-    /// The user's roles do not allow the request.
-    #[error(
-        "permission denied; the user that the login or the certificate names has no role that \
-         allows this"
-    )]
+    /// The user's roles do not allow the request. Only the protocol has this error: a client's call
+    /// fails with `Rejection::Denied` instead.
+    // The attribute makes a program that still expects this error from a call fail to compile.
+    #[non_exhaustive]
+    #[error("permission denied: {}", Self::UNEXPLAINED)]
     Denied,
     /// The user of a login does not exist, or has another password or none.
     #[error("the user name or the password is wrong")]
@@ -379,6 +379,14 @@ pub enum AuthError {
 }
 
 impl AuthError {
+    /// The variant [`Denied`](Self::Denied), which other crates cannot name as a value.
+    #[doc(hidden)]
+    pub const DENIED: Self = Self::Denied;
+    /// The reason for a denial that the node has not explained.
+    #[doc(hidden)]
+    pub const UNEXPLAINED: &str =
+        "the user that the login or the certificate names has no role that allows this";
+
     /// Returns whether a new login may make the same request succeed.
     #[must_use]
     pub fn needs_login(self) -> bool {

@@ -123,9 +123,55 @@ impl Driver {
     #[track_caller]
     fn assert_alice_may(&self, body: &RequestBody, is_allowed: bool) {
         let authors = [user("alice"), user(ROOT), Author::Anonymous, Author::Token(404), user("")];
-        let for_alice = if is_allowed { Ok(()) } else { Err(Denied) };
-        let expected = [for_alice, Ok(()), Err(NoUser), Err(InvalidToken), Err(Denied)];
+        let for_alice = if is_allowed { Ok(()) } else { Err(AuthError::DENIED) };
+        let expected = [for_alice, Ok(()), Err(NoUser), Err(InvalidToken), Err(AuthError::DENIED)];
         assert_eq!(authors.map(|author| self.state.authorize(&author, body)), expected, "{body:?}");
+        assert_eq!(self.state.explain_denial(&user("alice"), body).is_none(), is_allowed);
+    }
+}
+
+#[test]
+fn denial_names_the_user_and_the_missing_permission_but_nothing_else_from_the_store() {
+    let mut driver = Driver::with_users();
+    let id = LeaseId(7);
+    driver.run_as_root(Operation::grant_lease(id, TTL_MS)).unwrap();
+    let txn = |txn: Txn| request(Operation::Txn(txn));
+    let attach = |key: &'static str| Txn::default().then(Put::new(key, "secret").with_lease(id));
+    driver.run_as_root(Operation::Txn(attach("hidden"))).unwrap();
+    let get = |key: Vec<u8>| RequestBody::Get { key: key.into(), stale: false };
+    let shortened = format!("read permission for the key \"{}\"...", "k".repeat(64));
+    let of_lease = |access| format!("{access} permission for all keys of lease {id}");
+    for (body, need) in [
+        (get(b"a\n\"\xff".to_vec()), r#"read permission for the key "a\n\"\xff""#),
+        (get(vec![b'k'; 65]), &shortened),
+        (
+            request(Operation::Add { key: "w/n".into(), amount: 1, ttl_ms: None }),
+            r#"read permission for the key "w/n""#,
+        ),
+        (
+            txn(Txn::default().then(Put::new("w/a", "")).then(Put::new("r/b", "secret"))),
+            r#"write permission for the key "r/b""#,
+        ),
+        (
+            txn(Txn::default().then(DeleteRange::new(KeyRange::prefix("r/")))),
+            r#"write permission for the prefix "r/""#,
+        ),
+        (txn(attach("w/a")), &of_lease("write")),
+        (RequestBody::RenewLease { id }, &of_lease("write")),
+        (RequestBody::LeaseInfo { id, keys_from: Some(Bytes::new()) }, &of_lease("read")),
+        (RequestBody::ListLeases, "read permission for the keys of all leases"),
+        (
+            RequestBody::Write(put_of(&named("job"), "w/a".into(), "secret".into())),
+            "write permission for the key \"job\", which must name a session that no other user \
+             has used",
+        ),
+        (RequestBody::Snapshot, "the role root"),
+    ] {
+        let expected = format!("the user \"alice\" needs {need}");
+        assert_eq!(driver.state.explain_denial(&user("alice"), &body), Some(expected));
+        assert_eq!(driver.state.explain_denial(&Author::Anonymous, &body), None);
+        let unaccepted = driver.state.explain_denial(&user(""), &body).unwrap();
+        assert!(unaccepted.ends_with("--client-cert-auth"), "{unaccepted}");
     }
 }
 
@@ -396,9 +442,11 @@ fn role_that_is_added_again_does_not_return_to_its_old_users() {
 fn denied_write_changes_nothing_and_can_be_retried_after_a_login() {
     let mut driver = Driver::with_users();
     let put = put_of(&ephemeral(0, 1), "w/k".into(), "v".into());
-    for (author, error) in
-        [(Author::Anonymous, NoUser), (Author::Token(1), InvalidToken), (user("bob"), Denied)]
-    {
+    for (author, error) in [
+        (Author::Anonymous, NoUser),
+        (Author::Token(1), InvalidToken),
+        (user("bob"), AuthError::DENIED),
+    ] {
         assert_eq!(driver.write_as(author, &put), Applied::Rejected(error.into()));
     }
     driver.log_in("alice", 1).unwrap();
@@ -421,15 +469,18 @@ fn cached_result_with_a_value_is_denied_to_another_user() {
             let first = write(&client, 1, operation.clone());
             verdict(driver.write_as(user("alice"), &first)).unwrap();
 
-            assert_eq!(driver.write_as(user("bob"), &first), Applied::Rejected(Denied.into()));
+            assert_eq!(
+                driver.write_as(user("bob"), &first),
+                Applied::Rejected(AuthError::DENIED.into())
+            );
             assert_eq!(
                 driver.state.authorize(&user("bob"), &RequestBody::Write(first.clone())),
-                Err(Denied)
+                Err(AuthError::DENIED)
             );
             let permitted = write(&client, 1, Operation::Delete { key: "rw/k".into() });
             // A named session belongs to its user, because others can guess its id.
             let error = if matches!(client, ClientId::Named(_)) {
-                Denied.into()
+                AuthError::DENIED.into()
             } else {
                 RequestError::SequenceReused
             };
@@ -598,5 +649,5 @@ fn named_session_from_before_authentication_belongs_to_its_next_user() {
     verdict(driver.command(sent_by(certificate, numbered(1)))).unwrap();
     driver.change(Enable).unwrap();
     assert_eq!(verdict(driver.write_as(user("alice"), &numbered(2))), Ok(()));
-    assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(Denied));
+    assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(AuthError::DENIED));
 }

@@ -19,7 +19,7 @@ use kvstore_protocol::client::users::{
     AuthError, Author, ROOT, Secret, UserChange, UserCommand, UserQuery, UserReport,
 };
 
-pub use self::permissions::Permissions;
+pub use self::permissions::{Need, Permissions};
 pub(super) use self::table::{Content, Role, Table, User};
 pub use self::tokens::MAX_TOKENS;
 pub(super) use self::tokens::{Token, Tokens};
@@ -103,7 +103,7 @@ impl Users {
             _ if !self.is_enabled() => Ok(None),
             Author::Anonymous => Err(AuthError::NoUser),
             Author::Token(id) => self.tokens.user_of(*id).map(Some).ok_or(AuthError::InvalidToken),
-            Author::Name(name) if name.is_empty() => Err(AuthError::Denied),
+            Author::Name(name) if name.is_empty() => Err(AuthError::DENIED),
             Author::Name(name) => Ok(Some(name)),
         }
     }

@@ -1,9 +1,11 @@
 //! Decides whether a user may make a request. `docs/reference/users.md` has the same rules as a
 //! table.
 
+use std::fmt;
+
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, LeaseId};
+use kvstore_core::types::{ClientId, ClientName, LeaseId};
 use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::users::{AuthError, Author, UserQuery};
 use kvstore_protocol::client::{KeyRange, Op, Operation, RangeEnd, RequestBody, Txn, Write};
@@ -17,6 +19,54 @@ use crate::{Leases, StateMachine};
 /// The lowest key. No key is empty, so a grant that starts here also covers a range with an empty
 /// start.
 const FIRST_KEY: &[u8] = &[0];
+
+/// The most bytes of a key that the explanation of a denial shows.
+const SHOWN_KEY_BYTES: usize = 64;
+
+/// A permission that a user lacks. It holds only what the request has named, so its text reveals
+/// nothing about the store.
+pub enum Need {
+    /// The role `root`.
+    Root,
+    /// Reading these keys.
+    Read(KeyRange),
+    /// Writing these keys.
+    Write(KeyRange),
+    /// Reading all keys of this lease.
+    ReadLease(LeaseId),
+    /// Writing all keys of this lease.
+    WriteLease(LeaseId),
+    /// Reading the keys of all leases.
+    ReadLeases,
+    /// Using the session with this name.
+    Session(ClientName),
+}
+
+impl Need {
+    /// Fails with the result of `need` unless the user `has` that permission.
+    fn unless(has: bool, need: impl FnOnce() -> Self) -> Result<(), Self> {
+        if has { Ok(()) } else { Err(need()) }
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root => f.write_str("the role root"),
+            Self::Read(keys) => write!(f, "read permission for {keys:.SHOWN_KEY_BYTES$}"),
+            Self::Write(keys) => write!(f, "write permission for {keys:.SHOWN_KEY_BYTES$}"),
+            Self::ReadLease(id) => write!(f, "read permission for all keys of lease {id}"),
+            Self::WriteLease(id) => write!(f, "write permission for all keys of lease {id}"),
+            Self::ReadLeases => f.write_str("read permission for the keys of all leases"),
+            Self::Session(name) => write!(
+                f,
+                "write permission for {:.SHOWN_KEY_BYTES$}, which must name a session that no \
+                 other user has used",
+                KeyRange::key(name.as_bytes().to_vec())
+            ),
+        }
+    }
+}
 
 /// The keys that several roles cover together.
 #[derive(Default)]
@@ -77,13 +127,38 @@ impl StateMachine {
         match body {
             RequestBody::LogIn { .. } => Ok(()),
             RequestBody::Write(write) => self.authorize_write(author, write),
-            _ => self.require(author, |user| user.may_request(body)),
+            _ => self.require(author, |user| user.check_request(body)),
+        }
+    }
+
+    /// Returns why [`authorize`](Self::authorize) denies `body`, or `None` if it does not.
+    pub fn explain_denial(&self, author: &Author, body: &RequestBody) -> Option<String> {
+        self.explain(author, |user| user.check_request(body))
+    }
+
+    /// Returns why [`require`](Self::require) denies `author`, or `None` if it does not.
+    pub fn explain(
+        &self,
+        author: &Author,
+        check: impl FnOnce(&Permissions) -> Result<(), Need>,
+    ) -> Option<String> {
+        match self.permissions_of(author) {
+            Ok(user) => {
+                let user = user?;
+                Some(format!("the user {:?} needs {}", user.name, check(&user).err()?))
+            }
+            Err(AuthError::DENIED) => Some(
+                "the node does not accept the name in the certificate as a user. Log in with a \
+                 password, or start the nodes with --client-cert-auth"
+                    .to_owned(),
+            ),
+            Err(_) => None,
         }
     }
 
     /// Checks that `author` may make `write`, or may get its recorded result.
     pub(crate) fn authorize_write(&self, author: &Author, write: &Write) -> Result<(), AuthError> {
-        let result = self.require(author, |user| user.may_write(write));
+        let result = self.require(author, |user| user.check_write(write));
         if result.is_ok() || matches!(write.client, ClientId::Named(_)) {
             return result;
         }
@@ -106,20 +181,30 @@ impl StateMachine {
 
     /// Checks that `author` may do everything.
     pub fn require_root(&self, author: &Author) -> Result<(), AuthError> {
-        self.require(author, |_| false)
+        self.require(author, |_| Err(Need::Root))
     }
 
     /// Checks that authentication is off, or that `author` has the role `root` or permissions that
-    /// pass `test`.
+    /// pass `check`.
     pub fn require(
         &self,
         author: &Author,
-        test: impl FnOnce(&Permissions) -> bool,
+        check: impl FnOnce(&Permissions) -> Result<(), Need>,
     ) -> Result<(), AuthError> {
-        let Some(name) = self.users.name_of(author)? else { return Ok(()) };
+        let Some(user) = self.permissions_of(author)? else { return Ok(()) };
+        check(&user).map_err(|_| AuthError::DENIED)
+    }
+
+    /// Returns the permissions of `author`, or `None` if it may do everything.
+    #[inline]
+    fn permissions_of<'a>(
+        &'a self,
+        author: &'a Author,
+    ) -> Result<Option<Permissions<'a>>, AuthError> {
+        let Some(name) = self.users.name_of(author)? else { return Ok(None) };
         let roles = match self.users.table.roles_by_user.get(name) {
             Some(Some(roles)) => &roles[..],
-            Some(None) => return Ok(()),
+            Some(None) => return Ok(None),
             // A certificate can name a user that does not exist.
             None => &[],
         };
@@ -135,100 +220,116 @@ impl StateMachine {
             permissions.readable.0.push(&role.readable);
             permissions.writable.0.push(&role.writable);
         }
-        if test(&permissions) { Ok(()) } else { Err(AuthError::Denied) }
+        Ok(Some(permissions))
     }
 }
 
 impl Permissions<'_> {
-    /// Returns whether the user may read every possible key in `keys`.
-    pub fn may_read(&self, keys: &KeyRange) -> bool {
-        self.readable.covers(keys)
+    /// Checks that the user may read every possible key in `keys`.
+    pub fn check_read(&self, keys: &KeyRange) -> Result<(), Need> {
+        Need::unless(self.readable.covers(keys), || Need::Read(keys.clone()))
     }
 
-    fn may_request(&self, body: &RequestBody) -> bool {
+    fn check_read_key(&self, key: &Bytes) -> Result<(), Need> {
+        Need::unless(self.readable.contains(key), || Need::Read(KeyRange::key(key.clone())))
+    }
+
+    fn check_write_key(&self, key: &Bytes) -> Result<(), Need> {
+        Need::unless(self.writable.contains(key), || Need::Write(KeyRange::key(key.clone())))
+    }
+
+    fn check_request(&self, body: &RequestBody) -> Result<(), Need> {
+        let may_read_lease = |id| self.readable.covers_lease(self.leases, id);
         match body.properties().subject {
-            Subject::Write(write) => self.may_write(write),
-            Subject::Txn(txn) => self.may_run(txn),
-            Subject::Key(key) => self.readable.contains(key),
-            Subject::Range(range) | Subject::Page(range) => self.may_read(&range.keys),
-            Subject::Watch(keys) | Subject::Log(keys) => self.may_read(keys),
-            Subject::Inspection(prefix, _) => self.may_read(&KeyRange::prefix(prefix.clone())),
-            Subject::Renewal(id) => self.may_use_lease(*id),
+            Subject::Write(write) => self.check_write(write),
+            Subject::Txn(txn) => self.check_txn(txn),
+            Subject::Key(key) => self.check_read_key(key),
+            Subject::Range(range) | Subject::Page(range) => self.check_read(&range.keys),
+            Subject::Watch(keys) | Subject::Log(keys) => self.check_read(keys),
+            Subject::Inspection(prefix, _) => self.check_read(&KeyRange::prefix(prefix.clone())),
+            Subject::Renewal(id) => self.check_lease(*id),
             // Deny a whole batch of renewals: the leader checks each of its leases separately, as a
             // `Subject::Renewal`.
-            Subject::Renewals(_) => false,
-            Subject::Lease(id, Some(_)) => self.readable.covers_lease(self.leases, *id),
+            Subject::Renewals(_) => Err(Need::Root),
+            Subject::Lease(id, Some(_)) => {
+                Need::unless(may_read_lease(*id), || Need::ReadLease(*id))
+            }
             Subject::Leases => {
-                self.leases.ids().all(|id| self.readable.covers_lease(self.leases, id))
+                Need::unless(self.leases.ids().all(may_read_lease), || Need::ReadLeases)
             }
-            Subject::Users(UserQuery::RolesOf(user)) => user == self.name,
-            Subject::Users(UserQuery::GrantsOf(role)) => {
-                self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
+            Subject::Users(UserQuery::RolesOf(user)) if user == self.name => Ok(()),
+            Subject::Users(UserQuery::GrantsOf(role))
+                if self.table.users.get(self.name).is_some_and(|user| user.has_role(role)) =>
+            {
+                Ok(())
             }
-            Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => true,
-            Subject::Users(_) | Subject::Admin => false,
+            Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => Ok(()),
+            Subject::Users(_) | Subject::Admin => Err(Need::Root),
         }
     }
 
-    fn may_write(&self, write: &Write) -> bool {
-        if !self.may_use_session(&write.client) {
-            return false;
-        }
+    fn check_write(&self, write: &Write) -> Result<(), Need> {
         match &write.operation {
-            Operation::Put { key, .. } | Operation::Delete { key } => self.writable.contains(key),
+            Operation::Put { key, .. } | Operation::Delete { key } => self.check_write_key(key),
             Operation::CompareAndSet { key, .. } | Operation::Add { key, .. } => {
-                self.writable.contains(key) && self.readable.contains(key)
+                self.check_write_key(key).and_then(|()| self.check_read_key(key))
             }
-            Operation::Txn(txn) => self.may_run(txn),
-            Operation::GrantLease { .. } => true,
-            Operation::RevokeLease { id } => self.may_use_lease(*id),
+            Operation::Txn(txn) => self.check_txn(txn),
+            Operation::GrantLease { .. } => Ok(()),
+            Operation::RevokeLease { id } => self.check_lease(*id),
             Operation::CloseSession { client: named @ ClientId::Named(_) } => {
-                self.may_use_session(named)
+                self.check_session(named)
             }
-            Operation::CloseSession { client } => *client == write.client,
-            Operation::ChangeUsers(_)
+            Operation::CloseSession { client } if *client == write.client => Ok(()),
+            Operation::CloseSession { .. }
+            | Operation::ChangeUsers(_)
             | Operation::Compact { .. }
             | Operation::SetHistoryAge { .. }
             | Operation::SetAutomaticHistory
             | Operation::ForgetHistory
             | Operation::SetHistoryLimit { .. }
-            | Operation::SetLeaseLimit { .. } => false,
-        }
+            | Operation::SetLeaseLimit { .. } => Err(Need::Root),
+        }?;
+        self.check_session(&write.client)
     }
 
-    /// Returns whether the user may write in the session of `client`. For a named session, the user
+    /// Checks that the user may write in the session of `client`. For a named session, the user
     /// needs write permission on the key with the same name. If the session is open, its last write
     /// must also be this user's. Another user could otherwise forge a retry, and get the recorded
     /// result.
-    fn may_use_session(&self, client: &ClientId) -> bool {
-        let ClientId::Named(name) = client else { return true };
+    fn check_session(&self, client: &ClientId) -> Result<(), Need> {
+        let ClientId::Named(name) = client else { return Ok(()) };
         // A session has no owner if its last write was made while authentication was off.
         let owner = self.sessions.owner_of(client);
-        self.writable.contains(name.as_bytes())
-            && owner.is_none_or(|owner| owner == Account::of_user(self.name))
+        let may_use = self.writable.contains(name.as_bytes())
+            && owner.is_none_or(|owner| owner == Account::of_user(self.name));
+        Need::unless(may_use, || Need::Session(name.clone()))
     }
 
-    /// Returns whether the user may run `txn`. It checks both branches at every depth, so that the
+    /// Checks that the user may run `txn`. It checks both branches at every depth, so that the
     /// verdict reveals nothing about the compared keys.
-    fn may_run(&self, txn: &Txn) -> bool {
-        txn.compares.iter().all(|compare| self.may_read(&compare.keys))
-            && txn.ops().all(|op| match op {
-                Op::Range(range) => self.may_read(&range.keys),
-                Op::Put(put) => {
-                    self.writable.contains(&put.key)
-                        && (!put.previous || self.readable.contains(&put.key))
-                        && put.lease.is_none_or(|id| self.may_use_lease(id))
+    fn check_txn(&self, txn: &Txn) -> Result<(), Need> {
+        txn.compares.iter().try_for_each(|compare| self.check_read(&compare.keys))?;
+        txn.ops().try_for_each(|op| match op {
+            Op::Range(range) => self.check_read(&range.keys),
+            Op::Put(put) => {
+                self.check_write_key(&put.key)?;
+                if put.previous {
+                    self.check_read_key(&put.key)?;
                 }
-                Op::Delete(delete) => {
-                    self.writable.covers(&delete.keys)
-                        && (!delete.previous || self.may_read(&delete.keys))
-                }
-                Op::Txn(nested) => self.may_run(nested),
-            })
+                put.lease.map_or(Ok(()), |id| self.check_lease(id))
+            }
+            Op::Delete(delete) => {
+                let keys = &delete.keys;
+                Need::unless(self.writable.covers(keys), || Need::Write(keys.clone()))?;
+                if delete.previous { self.check_read(keys) } else { Ok(()) }
+            }
+            Op::Txn(nested) => self.check_txn(nested),
+        })
     }
 
-    /// Returns whether the user may renew or revoke a lease, or attach a key to it.
-    fn may_use_lease(&self, id: LeaseId) -> bool {
-        self.writable.covers_lease(self.leases, id)
+    /// Checks that the user may renew or revoke a lease, or attach a key to it.
+    fn check_lease(&self, id: LeaseId) -> Result<(), Need> {
+        Need::unless(self.writable.covers_lease(self.leases, id), || Need::WriteLease(id))
     }
 }

@@ -57,6 +57,7 @@ pub(super) fn status(error: &Error) -> Status {
         Error::TimedOut | Error::Unknown { reason: UnknownReason::Deadline, .. } => {
             Status::TIMED_OUT
         }
+        Error::Rejected { reason: Rejection::Denied, .. } => Status::PERMISSION_DENIED,
         Error::Rejected { reason: Rejection::Busy, .. } => Status::TOO_MANY_REQUESTS,
         Error::Rejected { reason: Rejection::NoSpace, .. } => Status::NO_SPACE,
         Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
@@ -95,6 +96,14 @@ pub(super) fn status(error: &Error) -> Status {
         // The gateway makes no call that can fail in any other way.
         _ => with_text(Code::INTERNAL, error),
     }
+}
+
+/// Returns whether `error` is about the caller's login or permissions.
+pub(super) fn is_about_user(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Store(StoreError::Auth(_)) | Error::Rejected { reason: Rejection::Denied, .. }
+    )
 }
 
 /// Returns the status for a request that the client has rejected without sending it.
@@ -160,7 +169,7 @@ fn auth_status(error: AuthError) -> Status {
     match error {
         AuthError::NoUser | AuthError::InvalidUserName => Status::USER_EMPTY,
         AuthError::InvalidToken => Status::INVALID_AUTH_TOKEN,
-        AuthError::Denied => Status::PERMISSION_DENIED,
+        AuthError::DENIED => Status::PERMISSION_DENIED,
         AuthError::WrongPassword => Status::AUTH_FAILED,
         AuthError::NotEnabled => Status::AUTH_NOT_ENABLED,
         AuthError::UserExists => Status::USER_EXISTS,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{
     CallResult, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
 };
-use kvstore_client::{Error, Rejection, StoreError};
+use kvstore_client::{Error, Rejection};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
 use kvstore_protocol::client::journal::Action;
 
@@ -304,7 +304,7 @@ impl Download {
     /// Returns the status for a failed request. No other node can continue an export, so the caller
     /// must start again.
     fn failure(&self, error: &Error) -> Status {
-        let is_denied = matches!(error, Error::Store(StoreError::Auth(_)));
+        let is_denied = convert::is_about_user(error);
         let node = match (self.export, error) {
             (Some(export), _) if !is_denied => export.node,
             // After `Unavailable`, etcd's clients would retry without showing the advice.

@@ -171,7 +171,7 @@ fn revoked_permission_ends_every_watch_after_its_unread_changes() {
     let [(slow, shared), (fast, _)] = [(); 2].map(|()| script.open_watch(0));
     script.set_full(slow, true);
     script.send_put(&shared, 11, 1);
-    script.respond(&shared, ResponseBody::Error(AuthError::Denied.into()));
+    script.respond(&shared, ResponseBody::Error(AuthError::DENIED.into()));
     script.set_full(slow, false);
     for stream in [slow, fast] {
         let responses = script.take_responses(stream);

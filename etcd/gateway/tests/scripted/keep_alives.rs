@@ -77,7 +77,7 @@ fn stream_that_is_denied_or_cancelled_does_not_affect_the_others_in_its_batch() 
     assert_eq!([healthy, expired].map(|stream| script.renewed(stream)), [[(3, 21)], [(4, 0)]]);
     let [alone] = script.received();
     assert_eq!(alone.body, RequestBody::RenewLease { id: LeaseId(2) });
-    script.respond(&alone, ResponseBody::Error(AuthError::Denied.into()));
+    script.respond(&alone, ResponseBody::Error(AuthError::DENIED.into()));
     assert!(script.callers.ended.keys().eq([&denied]));
 }
 

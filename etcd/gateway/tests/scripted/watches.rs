@@ -161,7 +161,7 @@ fn watch_that_is_forbidden_when_it_resumes_is_cancelled_with_the_reason() {
     script.node.lock().close_connections();
     script.wait_until(|script| !script.node.lock().requests.is_empty());
     let [resumed] = script.received();
-    script.respond(&resumed, ResponseBody::Error(AuthError::Denied.into()));
+    script.respond(&resumed, ResponseBody::Error(AuthError::DENIED.into()));
     let response = script.response(stream);
     assert_eq!((response.watch_id, response.canceled), (1, true));
     assert_eq!(response.cancel_reason, Status::PERMISSION_DENIED.message);

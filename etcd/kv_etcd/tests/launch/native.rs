@@ -9,7 +9,7 @@ use kv_gateway::api::{
     RangeRequest, StatusRequest,
 };
 use kvstore_client::unstable::Admin;
-use kvstore_client::{AuthError, Client, Error, Options, StoreError};
+use kvstore_client::{AuthError, Client, Error, Options, Rejection, StoreError};
 use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use kvstore_protocol::client::users::{Proof, ROOT, Requester};
@@ -231,8 +231,9 @@ fn native_client_has_only_the_permissions_of_its_login() -> Result<()> {
     assert_eq!(Client::connect(options(&member))?.get("app").err(), denied(AuthError::NoUser));
     let app = Client::connect(options(&member).with_user("app", PASSWORD))?;
     app.put("app", "value")?;
-    assert_eq!(app.put("other", "value").err(), denied(AuthError::Denied));
-    assert_eq!(app.take_snapshot().err(), denied(AuthError::Denied));
+    let needs = |what| Some(Rejection::Denied.error(format!("the user \"app\" needs {what}")));
+    assert_eq!(app.put("other", "value").err(), needs(r#"write permission for the key "other""#));
+    assert_eq!(app.take_snapshot().err(), needs("the role root"));
 
     // The member's own gateway may name any user.
     let (mut stream, _) = greet(member.client_port.number(), FrameKind::ClientHello)?;
@@ -242,7 +243,8 @@ fn native_client_has_only_the_permissions_of_its_login() -> Result<()> {
     let request = Request { id: 1, time_left_ms: 30_000, options, body: get };
     send(&mut stream, FrameKind::Request, |out| request.encode(out))?;
     let response = Response::decode(receive(&mut stream)?.payload)?;
-    assert_eq!(response.body, ResponseBody::Error(RequestError::from(AuthError::Denied)));
+    let plain = response.body.without_explanation();
+    assert_eq!(plain, Some(ResponseBody::Error(RequestError::from(AuthError::DENIED))));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{AuthenticateRequest, PutRequest};
-use kvstore_client::{AuthError, Client, Error, Options, StoreError};
+use kvstore_client::{Client, Error, Options, Rejection};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use kvstore_tls::{BlockingTls, Credential};
 use kvstore_wire::Writer;
@@ -171,10 +171,8 @@ fn certificate_names_no_user_without_client_cert_auth() -> Result<()> {
         Options::new([format!("127.0.0.1:{}", member.client_port.number())]).with_timeout(TIMEOUT);
     let client =
         Client::connect(options.with_tls(credential(&ca, Some(&ca.issue("root", &[])?))?))?;
-    assert_eq!(
-        client.put("key", "value").err(),
-        Some(Error::Store(StoreError::Auth(AuthError::Denied)))
-    );
+    let error = client.put("key", "value").unwrap_err();
+    assert!(matches!(error, Error::Rejected { reason: Rejection::Denied, .. }), "{error}");
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use kvstore::unstable::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::journal::{Fact, JournalRequest};
-use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
+use kvstore_protocol::client::users::AuthError::{InvalidToken, NoUser, WrongPassword};
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::{
     Actor, ExportStep, LeaseBatch, LeaseGroup, Range, RenewalResult, StoreError,
@@ -22,6 +22,8 @@ const APP: &str = "app";
 const TTL: Duration = Duration::from_secs(2);
 /// The request id of a call whose response is taken immediately.
 const CALL: u64 = 1 << 40;
+const READ_KEY: &str = r#"read permission for the key "app/k""#;
+const READ_PREFIX: &str = r#"read permission for the prefix "app/""#;
 const ABSENT: ResponseBody = ResponseBody::Value(None);
 
 fn hash(password: &str) -> Secret {
@@ -39,6 +41,11 @@ fn options(root_password: Option<&str>) -> UserOptions {
 
 fn failed(error: AuthError) -> ResponseBody {
     ResponseBody::Error(error.into())
+}
+
+/// Returns the denial of a request for which [`APP`] lacks `permission`.
+fn needs(permission: &str) -> ResponseBody {
+    ResponseBody::Denied(format!("the user \"app\" needs {permission}"))
 }
 
 fn is_busy(body: &ResponseBody) -> bool {
@@ -190,7 +197,7 @@ fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
     }
     world.cut_off.clear();
     world.pass(500);
-    let expected = [ABSENT, ABSENT, failed(Denied), failed(Denied)].map(Some);
+    let expected = [ABSENT, ABSENT, needs(READ_KEY), needs(READ_PREFIX)].map(Some);
     assert_eq!([1, 2, 3, 4].map(|id| body_of(&mut world, id)), expected);
 }
 
@@ -247,9 +254,9 @@ fn write_behind_a_revocation_in_the_log_is_denied_and_later_ones_take_no_entry()
     let revocation = new_write(&mut world, revoke_role(APP));
     let put = with_token(APP, ephemeral_put(1, "app/k", "v"));
     world.ask(0, 1, as_root(revocation));
-    assert_eq!(call(&mut world, 0, put.clone()), failed(Denied));
+    assert_eq!(call(&mut world, 0, put.clone()), failed(AuthError::DENIED));
     let last = world.node(0).raft().log().last_index();
-    assert_eq!(call(&mut world, 0, put), failed(Denied));
+    assert_eq!(call(&mut world, 0, put), needs(r#"write permission for the key "app/k""#));
     assert_eq!(world.node(0).raft().log().last_index(), last);
     assert!((0..3).all(|node| call(&mut world, node, as_root(get("app/k"))) == ABSENT));
 }
@@ -290,8 +297,9 @@ fn batch_renews_only_the_leases_that_the_user_of_each_group_may_renew() {
 fn new_leader_judges_by_the_change_that_it_has_inherited() {
     let id = LeaseId(7);
     let ttl_ms = 5_000;
+    let denial = needs(&format!("write permission for all keys of lease {id}"));
     for (first, last, expected) in [
-        (grant_role(APP), revoke_role(APP), failed(Denied)),
+        (grant_role(APP), revoke_role(APP), denial),
         (revoke_role(APP), grant_role(APP), ResponseBody::LeaseRenewed { ttl_ms }),
     ] {
         let mut world = closed();
@@ -360,9 +368,10 @@ fn same_password_keeps_its_hash_and_a_replaced_one_no_longer_matches() {
 
 #[test]
 fn watch_ends_before_any_event_that_follows_its_revocation() {
-    for (change, error) in
-        [(revoke_role(APP), Denied), (changing(UserChange::DeleteUser(APP.into())), InvalidToken)]
-    {
+    for (change, error) in [
+        (revoke_role(APP), needs(READ_PREFIX)),
+        (changing(UserChange::DeleteUser(APP.into())), failed(InvalidToken)),
+    ] {
         let mut world = closed();
         world.ask(1, 1, with_token(APP, watch()));
         world.ask(1, 2, with_token(ROOT, watch()));
@@ -373,8 +382,26 @@ fn watch_ends_before_any_event_that_follows_its_revocation() {
         world.ask(0, 3, change);
         world.ask(0, 4, as_root(put(1, "app/k", "secret")));
         world.pass(50);
-        assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(failed(error)), None]);
+        assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(error), None]);
         assert_matches!(body_of(&mut world, 2), Some(ResponseBody::Events { .. }));
+    }
+}
+
+#[test]
+fn relayed_denial_is_explained_only_once_every_member_can_decode_that() {
+    for (cluster_version, expected) in
+        [(6, failed(AuthError::DENIED)), (7, needs(r#"write permission for the key "k""#))]
+    {
+        let disks = disks_up_to_version(cluster_version);
+        for disk in &disks {
+            disk.users.replace(options(None));
+        }
+        let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
+        let mut relayed =
+            with_token(APP, new_write(&mut world, Operation::Delete { key: "k".into() }));
+        relayed.options.unresponsive_leader =
+            Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+        assert_eq!(call(&mut world, 1, relayed), expected);
     }
 }
 
@@ -570,7 +597,7 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
     let begin = || RequestBody::Export(ExportStep::BeginLocal);
     assert_eq!(call(&mut world, 2, begin()), failed(NoUser));
     assert_eq!(call(&mut world, 2, with_token("forged", begin())), failed(InvalidToken));
-    assert_eq!(call(&mut world, 2, with_token(APP, begin())), failed(Denied));
+    assert_eq!(call(&mut world, 2, with_token(APP, begin())), failed(AuthError::DENIED));
 
     let first = call(&mut world, 2, with_token(ROOT, begin()));
     let ResponseBody::ExportChunk { export, .. } = first else { panic!("{first:?}") };
@@ -727,7 +754,7 @@ fn password_of_root_opens_only_the_journal_of_a_node_without_a_quorum() {
     world.kill(1);
     world.pass(600);
     let before = (world.node(2).raft().log().last_index(), world.node(2).state().users().digest());
-    assert_eq!(read_journal(&mut world, 2, 1, APP, APP), failed(Denied));
+    assert_eq!(read_journal(&mut world, 2, 1, APP, APP), needs("the role root"));
     assert_eq!(read_journal(&mut world, 2, 2, "absent", "guess"), failed(WrongPassword));
     assert_eq!(read_journal(&mut world, 2, 3, ROOT, "guess"), failed(WrongPassword));
 
@@ -921,6 +948,6 @@ fn watcher_that_loses_root_keeps_only_the_watch_that_has_left_the_older_part() {
     for write in [super::ranges::write(1, revoke_role(ROOT)), put(2, "app/k", "fourth")] {
         assert_eq!(call(&mut world, 0, as_root(write)), written(false));
     }
-    assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(failed(Denied)), None]);
+    assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(needs("the role root")), None]);
     assert_matches!(body_of(&mut world, 2), Some(ResponseBody::Events { .. }));
 }

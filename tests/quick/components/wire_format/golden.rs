@@ -67,9 +67,10 @@ fn frame_of_a_client_hello() {
         "4B 56  magic
          01  version
          02  kind: client hello
-         04 00 00 00  length: 4
-         88 62 86 1B  checksum
-         01 00 00 00  protocol version: 1",
+         05 00 00 00  length: 5
+         CF E3 1C 5C  checksum
+         01 00 00 00  protocol version: 1
+         01  wants explanations",
     );
 }
 

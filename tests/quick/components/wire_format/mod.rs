@@ -344,8 +344,8 @@ promises! {
     proof: Proof = values::proof();
     dial_back: DialBack = values::dial_back();
     confirmation: Confirmation = values::confirmation();
-    client_hello: ClientHello = any::<u32>()
-        .prop_map(|protocol_version| ClientHello { protocol_version });
+    client_hello: ClientHello = any::<(u32, bool)>()
+        .prop_map(|(protocol_version, wants_explanations)| ClientHello { protocol_version, wants_explanations });
     server_hello: ServerHello = values::server_hello();
     survey_request: SurveyRequest = values::survey_request();
     survey_response: SignedSurveyResponse = values::survey_response();

@@ -31,7 +31,7 @@ pub(super) const ERRORS: [AuthError; 20] = {
     [
         NoUser,
         InvalidToken,
-        Denied,
+        AuthError::DENIED,
         WrongPassword,
         NotEnabled,
         UserExists,

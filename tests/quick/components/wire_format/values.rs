@@ -737,6 +737,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::Transferred),
         text().prop_map(ResponseBody::MembersChanged),
         Just(ResponseBody::BackupRecorded),
+        text().prop_map(ResponseBody::Denied),
         Just(ResponseBody::ReportWanted),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),

@@ -1,7 +1,7 @@
 //! Compares what a watch delivers with the model's list of changes.
 
 use kvstore::client::unstable::dispatcher::{Dispatcher, WatchId};
-use kvstore::client::{AuthError, Changes, Error, WatchOptions};
+use kvstore::client::{Changes, Error, Rejection, WatchOptions};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{Event, KeyRange, RequestBody, StoreError};
 
@@ -158,7 +158,7 @@ impl Watcher {
             {
                 counts.count(Counter::CompactedWatches);
             }
-            Error::Store(StoreError::Auth(AuthError::Denied)) => self.is_denied = true,
+            Error::Rejected { reason: Rejection::Denied, .. } => self.is_denied = true,
             // Nodes with empty directories may bootstrap a second cluster.
             Error::DifferentClusters { .. } | Error::ClusterReplaced { .. } => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),

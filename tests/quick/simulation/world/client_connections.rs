@@ -76,7 +76,9 @@ impl ClientStream {
             ResponseBody::WatchCreated { .. } => self.asked.remove(id) && self.watches.insert(*id),
             ResponseBody::Events { .. } => self.watches.contains(id),
             ResponseBody::WatchProgress { .. } if *id == 0 => true,
-            ResponseBody::Error(_) => self.asked.remove(id) || self.watches.remove(id),
+            ResponseBody::Error(_) | ResponseBody::Denied(_) => {
+                self.asked.remove(id) || self.watches.remove(id)
+            }
             _ => self.asked.remove(id),
         }
     }

@@ -332,9 +332,13 @@ impl World {
                 Ok(Completion { value: ResponseBody::Written { .. }, .. }),
                 Asked::Write(Operation::Put { key, value }),
             ) => this.see(key, Some(value)),
-            (Err(Error::Store(StoreError::Auth(_))), _) => {
-                self.stats.coordination.count(Counter::DeniedCalls)
-            }
+            (
+                Err(
+                    Error::Store(StoreError::Auth(_))
+                    | Error::Rejected { reason: Rejection::Denied, .. },
+                ),
+                _,
+            ) => self.stats.coordination.count(Counter::DeniedCalls),
             (Err(Error::Unknown { identity, .. }), Asked::Write(_)) => {
                 self.stats.unknown += 1;
                 let asks_again = identity.as_ref().is_some_and(is_named);

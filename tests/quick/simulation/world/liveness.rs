@@ -314,7 +314,7 @@ impl World {
         let is_served = matches!(
             result,
             Ok(_)
-                | Err(Error::Rejected { reason: Rejection::Busy, .. }
+                | Err(Error::Rejected { reason: Rejection::Busy | Rejection::Denied, .. }
                     | Error::Store(StoreError::Auth(_))
                     | Error::SessionExpired
                     | Error::OutcomeForgotten)

@@ -636,6 +636,7 @@ impl Dispatcher {
         let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);
         let settles = match (&response.body, asked) {
             (ResponseBody::Error(error), _) => error.is_definite(),
+            (ResponseBody::Denied(_), _) => true,
             (body, Some(asked)) => asked.is_answered_by(body),
             (body, None) => matches!(body, ResponseBody::Written { .. }),
         };

@@ -13,6 +13,7 @@ use super::{
     PAUSE_MAX, PAUSE_MIN, PROBING_CALLS, SPARE_PAUSE_MAX,
 };
 use crate::core::attempts::{Attempt, RetryDecision};
+use crate::core::denial::Explanation;
 use crate::core::error::{Error, WriteId};
 use crate::core::known_nodes::{KnownNode, LinkState, Route};
 use crate::core::send_queue::SizeClass;
@@ -110,7 +111,7 @@ impl Dispatcher {
             return Some(Step::Wait(Wake { at, on_link_change: false }));
         }
         match pending.judge(rejection) {
-            RetryDecision::Fail(error) => Some(Step::Fail(error)),
+            RetryDecision::Fail(error) => Some(Step::Fail(Explanation::default().add_to(error))),
             RetryDecision::Renew => {
                 self.renew(pending);
                 None

@@ -8,6 +8,7 @@ use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError, MAX_HEDGE_DELAY};
 use crate::core::attempts::{Attempt, NamedBy, RetryDecision};
+use crate::core::denial::Explanation;
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
@@ -21,8 +22,9 @@ impl Dispatcher {
         mut pending: Box<Pending>,
         (index, attempt): (usize, Attempt),
         settles: bool,
-        response: Response,
+        mut response: Response,
     ) {
+        let explanation = Explanation::take(&mut response.body);
         match response.body {
             ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
                 if error.needs_login()
@@ -33,7 +35,7 @@ impl Dispatcher {
             ResponseBody::Error(error) => {
                 self.note_rejection(&mut pending, now, (index, &attempt), &error);
                 match self.on_error_response(&mut pending, now, index, &error) {
-                    Some(error) => self.finish(&pending, Err(error)),
+                    Some(error) => self.finish(&pending, Err(explanation.add_to(error))),
                     None => self.calls.put(pending, Wake::NOW),
                 }
             }

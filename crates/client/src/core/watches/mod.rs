@@ -31,6 +31,7 @@ use rustc_hash::FxHashMap;
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
 use self::notices::Notices;
+use super::denial::Explanation;
 use super::error::{Error, Rejection, Result};
 use super::known_nodes::LinkId;
 
@@ -472,7 +473,10 @@ impl Watches {
                     Err(EventsError::OutOfOrder) => None,
                 }
             }
-            ResponseBody::Error(RequestError::Store(error)) => Some(Error::Store(error)),
+            ResponseBody::Denied(why) => Some(Rejection::Denied.error(why)),
+            ResponseBody::Error(RequestError::Store(error)) => {
+                Some(Explanation::default().add_to(Error::Store(error)))
+            }
             _ => None,
         };
         self.cancel_stream(id);

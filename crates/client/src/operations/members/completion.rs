@@ -103,6 +103,7 @@ fn is_permanent(error: &Error) -> bool {
         Error::ClusterReplaced { .. }
             | Error::DifferentClusters { .. }
             | Error::Store(StoreError::Auth(_))
+            | Error::Rejected { reason: Rejection::Denied, .. }
     )
 }
 

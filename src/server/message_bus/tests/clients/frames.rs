@@ -61,6 +61,28 @@ fn client_connects_sends_a_request_and_receives_the_response() {
 }
 
 #[test]
+fn denial_is_explained_only_to_a_client_that_has_asked() {
+    let explained = ResponseBody::Denied("why".to_owned());
+    let plain = ResponseBody::Error(kvstore_protocol::client::users::AuthError::DENIED.into());
+    // The first hello is that of release 0.6.
+    for (hello, expected) in [(&[1, 0, 0, 0][..], plain), (&[1, 0, 0, 0, 1], explained.clone())] {
+        let mut world = World::bootstrapped(1);
+        let mut client = world.client(1);
+        client.send(FrameKind::ClientHello, |out| out.put(hello));
+        client.send_get(1);
+        world.settle();
+        let Inbound::ClientHello(name, _) = world.inbound(1)[0] else { panic!("no hello") };
+        let denial = Response { body: explained.clone(), ..response(1, 0) };
+        world.node(1).bus.reply(name, &denial);
+        world.node(1).bus.stream(name, &denial);
+        world.settle();
+        let frames = client.receive().into_iter();
+        let bodies = frames.map(|frame| Response::decode(frame.payload).unwrap().body);
+        assert_eq!(Vec::from_iter(bodies), [expected.clone(), expected]);
+    }
+}
+
+#[test]
 fn large_request_directly_after_the_hello_is_accepted() {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);

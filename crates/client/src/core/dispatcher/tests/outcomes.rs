@@ -429,3 +429,17 @@ fn lease_renewal_goes_to_the_leader_and_never_has_an_unknown_outcome() {
     assert!(script.pull().starts_with("ask b silent 1@5"));
     assert_eq!(script.error_at_deadline(), Error::TimedOut);
 }
+
+#[test]
+fn denial_has_one_reason_whether_or_not_the_node_explains_it() {
+    use kvstore_protocol::client::users::AuthError;
+    for (response, why) in [
+        (ResponseBody::Denied("why".to_owned()), "why"),
+        (ResponseBody::Error(AuthError::DENIED.into()), AuthError::UNEXPLAINED),
+    ] {
+        let mut script = Script::with_put_at_leader();
+        script.respond(A, 10, response);
+        assert_eq!(script.pull(), "failed");
+        assert_eq!(script.error(), Rejection::Denied.error(why));
+    }
+}

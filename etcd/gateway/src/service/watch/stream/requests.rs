@@ -151,9 +151,7 @@ impl Stream {
                 close_source(source, context);
                 match convert::status(&error) {
                     status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
-                    status if matches!(error, Error::Store(StoreError::Auth(_))) => {
-                        self.deny(status, context)
-                    }
+                    status if convert::is_about_user(&error) => self.deny(status, context),
                     status => self.reject(status, context),
                 }
                 return true;
