@@ -410,10 +410,22 @@ fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<
 }
 
 #[test]
+fn history_logs_in_although_it_needs_no_user() -> Result<()> {
+    let cluster = closed(1)?;
+    cluster.client()?.history()?;
+    client_as(&cluster, ROOT, ROOT_PASSWORD)?.history()?;
+    let wrong = client_as(&cluster, ROOT, "wrong")?;
+    assert_eq!(wrong.history().err(), Some(failure(AuthError::WrongPassword)));
+    wrong.status()?;
+    Ok(())
+}
+
+#[test]
 fn common_name_is_no_user_without_client_cert_auth() -> Result<()> {
     let (cluster, files) = closed_with_tls(false)?;
     let kv = |words: &str| kv_as(&cluster, files.path(), "root", words);
     assert_verdict(&kv("put app/a 1")?, Some(AuthError::DENIED));
+    assert_verdict(&kv("history")?, None);
     assert_verdict(&kv(&format!("--user {APP}:{APP_PASSWORD} put app/a 1"))?, None);
     Ok(())
 }

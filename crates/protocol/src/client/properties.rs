@@ -54,6 +54,8 @@ pub enum Flag {
     OneWay,
     /// It has a password that the node must check.
     Login,
+    /// It needs no user, but its result depends on the user that it has.
+    PerUser,
 }
 
 /// What a request is about. This decides its permission, its size, its cost and its label in the
@@ -160,7 +162,7 @@ impl RequestBody {
             R::LeasedKeys { prefix, from } => (Leader, Read, &[], Inspection(prefix, from)),
             R::Usage { prefix, from } => (Any, Read, &[], Inspection(prefix, &from.key)),
             R::Status => (Given, Now, &[Unjoined], Status),
-            R::History => (Any, Read, &[], Status),
+            R::History => (Any, Read, &[PerUser], Status),
             R::Members => (Leader, Now, &[], Status),
             R::Roster { stale: false } => (Leader, Read, &[], Status),
             R::Roster { stale: true } => (Given, Now, &[Unjoined], Status),

@@ -2,18 +2,22 @@
 //!
 //! All calls that were rejected for lack of a user wait for a single login, and are then retried. A
 //! write keeps its id, so it is still applied at most once.
+//!
+//! A node does not ask for a user if a request only [depends](Flag::PerUser) on one. A client that has
+//! a user but no proof yet therefore sends it with [`Proof::Missing`]. A node rejects that only if
+//! authentication is on.
 
 use std::collections::BTreeSet;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
-use kvstore_protocol::client::properties::Subject;
+use kvstore_protocol::client::properties::{Flag, Subject};
 use kvstore_protocol::client::users::{AuthError, Proof, Requester, Secret};
 use kvstore_protocol::client::{RequestBody, StoreError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::call::{CallId, Pending};
+use super::call::{Call, CallId, Pending};
 use super::calls::Wake;
 use super::{DEFAULT_TIMEOUT, Dispatcher};
 use crate::core::error::Error;
@@ -42,6 +46,9 @@ pub(super) struct Login {
     /// The call of the login in progress, and the token that it creates.
     running: Option<(CallId, Secret)>,
     waiting: BTreeSet<CallId>,
+    /// The calls that continue without a user, because a node has not accepted the client's certificate
+    /// as one.
+    pub(super) anonymous: BTreeSet<CallId>,
     /// The number of logins that have failed since the last success.
     failures: u32,
     /// When the last login began.
@@ -49,17 +56,6 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Returns the requester with which to send `body`: `requester` or, if that names no user, the
-    /// client's user.
-    pub(super) fn requester_for(&self, mut requester: Requester, body: &RequestBody) -> Requester {
-        if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
-            // The status needs no user, and must stay available while there is no leader to log in
-            // with.
-            requester.proof = requester.proof.or_else(|| self.proof.clone());
-        }
-        requester
-    }
-
     pub(super) fn is_running(&self, call: CallId) -> bool {
         matches!(self.running, Some((running, _)) if running == call)
     }
@@ -78,6 +74,38 @@ impl Dispatcher {
             self.login.certified = name;
             self.login.proof.take_if(|proof| matches!(proof, Proof::Certificate(_)));
         }
+    }
+
+    /// Returns the requester with which `pending` sends `body`: that of the call or, if that names no
+    /// user, the client's user.
+    pub(super) fn requester_for(&self, pending: &Pending, body: &RequestBody) -> Requester {
+        let Login { user, certified, proof, anonymous, .. } = &self.login;
+        let mut requester = pending.requester.clone();
+        let has_user = !self.known.is_proxy && (user.is_some() || certified.is_some());
+        if has_user && requester.proof.is_none() {
+            requester.proof = match body.properties().subject {
+                Subject::Status if body.has(Flag::PerUser) && !anonymous.contains(&pending.id) => {
+                    Some(proof.clone().unwrap_or(Proof::Missing))
+                }
+                // The status needs no user, and must stay available while there is no leader to log in
+                // with.
+                Subject::Status => None,
+                _ => proof.clone(),
+            };
+        }
+        requester
+    }
+
+    /// Handles the denial of a call, and returns whether it is retried. Every user may make a request
+    /// that only depends on one, so its denial means that the client's certificate names no user.
+    pub(super) fn retry_without_user(&mut self, pending: &mut Pending, now: Instant) -> bool {
+        let is_retried = matches!(&pending.asked, Call::Other(body) if body.has(Flag::PerUser))
+            && matches!(self.login.proof, Some(Proof::Certificate(_)))
+            && self.login.anonymous.insert(pending.id);
+        if is_retried {
+            pending.pause_until = Some(now);
+        }
+        is_retried
     }
 
     /// Handles the rejection of the attempt `request` for lack of a valid user. Returns whether the

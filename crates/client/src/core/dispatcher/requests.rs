@@ -294,7 +294,7 @@ impl Dispatcher {
         let time_left_ms = u32::try_from(time_left).unwrap_or(u32::MAX);
         let options = RequestOptions {
             unresponsive_leader: reported,
-            requester: self.login.requester_for(pending.requester.clone(), &body),
+            requester: self.requester_for(pending, &body),
             caller_address: pending.caller_address,
             max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
             local_after: self.local_after.filter(|_| body.can_be_local()),

@@ -2,6 +2,7 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
+use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody, StoreError};
 
 use super::call::{Call, Pending};
@@ -28,7 +29,8 @@ impl Dispatcher {
         match response.body {
             ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
                 if error.needs_login()
-                    && self.retry_with_user(&mut pending, now, attempt.request) =>
+                    && self.retry_with_user(&mut pending, now, attempt.request)
+                    || error == AuthError::DENIED && self.retry_without_user(&mut pending, now) =>
             {
                 self.calls.put(pending, Wake::NOW);
             }
@@ -330,5 +332,6 @@ impl Dispatcher {
     pub(super) fn release(&mut self, pending: &Pending, is_abandoned: bool) {
         self.stop_awaiting(pending, is_abandoned);
         self.pausing.remove(&pending.id);
+        self.login.anonymous.remove(&pending.id);
     }
 }
