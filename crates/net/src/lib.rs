@@ -44,7 +44,7 @@ use std::net::SocketAddr;
 pub use in_process::{PassedConnection, PipeSocket};
 use kvstore_core::time::Duration;
 use mio::Token;
-pub use names::{Resolver, resolve};
+pub use names::{ProcessResolver, Resolver, resolve};
 pub use owner::{OwnerCheck, UntrustedOwner};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};

@@ -92,6 +92,40 @@ impl fmt::Debug for Resolver {
     }
 }
 
+/// The [`Resolver`] of a whole process, for use in a `static`.
+///
+/// The child of a `fork` inherits the list of lookups, but not the threads that would finish them. So
+/// each process gets a resolver of its own.
+#[derive(Debug)]
+pub struct ProcessResolver {
+    thread_prefix: &'static str,
+    /// The resolver, and the id of the process that has created it.
+    current: Mutex<Option<(u32, Arc<Resolver>)>>,
+}
+
+impl ProcessResolver {
+    /// Creates a resolver whose threads' names start with `thread_prefix`.
+    #[must_use]
+    pub const fn new(thread_prefix: &'static str) -> Self {
+        Self { thread_prefix, current: Mutex::new(None) }
+    }
+
+    /// Returns the resolver of the calling process.
+    pub fn get(&self) -> Arc<Resolver> {
+        self.of_process(std::process::id())
+    }
+
+    fn of_process(&self, process: u32) -> Arc<Resolver> {
+        let create =
+            || Arc::new(Resolver::new(&ThreadGroup::new(self.thread_prefix.to_owned(), drop)));
+        // A lock that was held during a fork stays locked in the child, so never wait for this one. An
+        // unshared resolver costs only a further thread.
+        let Ok(mut current) = self.current.try_lock() else { return create() };
+        current.take_if(|(creator, _)| *creator != process);
+        Arc::clone(&current.get_or_insert_with(|| (process, create())).1)
+    }
+}
+
 /// Converts the resolver's error to `NotFound`, without the prefix that the standard library adds.
 /// A lack of resources says nothing about the name, so that error is returned unchanged.
 fn lookup_error(error: io::Error) -> io::Error {
@@ -159,6 +193,27 @@ mod tests {
         let again = look_up("db1:1");
         again.0.send(4).unwrap();
         assert_eq!(again.1.recv(), Ok(4), "a finished lookup is not cached");
+    }
+
+    /// Returns whether `names` finds an address that needs no name server.
+    fn finds_loopback(names: &Resolver) -> bool {
+        let (sender, found) = mpsc::sync_channel(1);
+        names.look_up("127.0.0.1:1", move |it| _ = sender.send(it.is_ok())).unwrap();
+        found.recv_timeout(std::time::Duration::from_secs(10)) == Ok(true)
+    }
+
+    #[test]
+    fn child_of_a_fork_waits_for_no_lookup_and_no_lock_of_its_parent() {
+        let names = ProcessResolver::new("test-");
+        let parent = names.of_process(1);
+        assert!(Arc::ptr_eq(&parent, &names.of_process(1)));
+        // This is what a child inherits: a lookup without a thread, and a lock without a holder.
+        let mut inherited = parent.waiters.lock().unwrap();
+        inherited.insert("127.0.0.1:1".to_owned(), Vec::new());
+        assert!(finds_loopback(&names.of_process(2)));
+
+        let _inherited = names.current.lock().unwrap();
+        assert!(finds_loopback(&names.of_process(3)));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, fs};
 
 use rustix::process::geteuid;
@@ -95,7 +95,8 @@ impl OwnerCheck {
     /// Fails with `PermissionDenied` if a sandbox denies netlink, which the operator can change.
     /// Also fails if the process is out of file descriptors or memory.
     pub fn for_listener(listener: &impl AsFd) -> io::Result<Option<Self>> {
-        static WARNING: Once = Once::new();
+        // A `Once` would block the child of a fork that happens during the warning.
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
         let address = canonical(SockRef::from(listener).local_addr())?;
         if !address.ip().is_loopback() {
             return Ok(None);
@@ -113,12 +114,12 @@ impl OwnerCheck {
                  --insecure",
             )),
             Err(error) => {
-                WARNING.call_once(|| {
+                if !HAS_WARNED.swap(true, Ordering::Relaxed) {
                     log::warn!(
                         "every Unix account can use {address}, because this system does not tell \
                          who owns a connection ({error}). Use TLS to keep them out"
                     );
-                });
+                }
                 Ok(None)
             }
         }

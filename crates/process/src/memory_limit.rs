@@ -120,14 +120,17 @@ fn machine_bytes() -> u64 {
 /// of a small laptop.
 #[cfg(not(target_os = "linux"))]
 fn machine_bytes() -> u64 {
-    static BYTES: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    // A `LazyLock` would block the child of a fork that happens while `sysctl` runs.
+    static BYTES: AtomicU64 = AtomicU64::new(0);
+    if BYTES.load(Ordering::Relaxed) == 0 {
         let mut sysctl = std::process::Command::new("/usr/sbin/sysctl");
         let output = sysctl.args(["-n", "hw.memsize"]).output().ok();
-        output
-            .and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok())
-            .unwrap_or(8 << 30)
-    });
-    *BYTES
+        let bytes =
+            output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok());
+        BYTES.store(bytes.unwrap_or(8 << 30), Ordering::Relaxed);
+    }
+    BYTES.load(Ordering::Relaxed)
 }
 
 /// Returns the lowest limit that the files show, in bytes, or `None` if they show none. `read`

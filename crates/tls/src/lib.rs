@@ -28,7 +28,7 @@ mod verifier;
 
 use std::fmt;
 use std::io::{self, BufRead, Write};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::BytesMut;
 use rustls::crypto::{CryptoProvider, ring};
@@ -107,8 +107,9 @@ fn host_of(address: &str) -> &str {
 /// Returns the process-wide `rustls` crypto provider if one is installed, and otherwise `ring`. An
 /// application that embeds the client may be required to use a certified provider.
 pub fn provider() -> Arc<CryptoProvider> {
-    static RING: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring_provider()));
-    CryptoProvider::get_default().unwrap_or_else(|| &RING).clone()
+    // No `static` caches the result. After a fork during its initialisation, the child would wait for it
+    // permanently.
+    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring_provider()))
 }
 
 /// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but

@@ -8,11 +8,10 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::worker::ThreadGroup;
-use kvstore_net::{Readiness, Resolver, Socket, Stream};
+use kvstore_net::{ProcessResolver, Readiness, Socket, Stream};
 use kvstore_tls::Credential;
 use mio::Token;
 use mio::net::UnixStream;
@@ -31,8 +30,7 @@ const SECOND_LIMIT: Duration = Duration::from_secs(2);
 
 /// The host name lookups in progress. All clients in the process share them, because a lookup can
 /// outlive the client that started it.
-static NAMES: LazyLock<Resolver> =
-    LazyLock::new(|| Resolver::new(&ThreadGroup::new("kv-client-".to_owned(), drop)));
+static NAMES: ProcessResolver = ProcessResolver::new("kv-client-");
 
 thread_local! {
     /// The read buffer. All `Driver`s on a thread share it, because a benchmark has thousands of
@@ -140,7 +138,7 @@ impl Dialler {
         self.registration.registry.register_lookup(token, &mut registered)?;
         let lookup = Arc::new(Lookup { found: OnceLock::new(), signal, _registered: registered });
         let waiting = Arc::downgrade(&lookup);
-        NAMES.look_up(&name, move |found| {
+        NAMES.get().look_up(&name, move |found| {
             let Some(lookup) = waiting.upgrade() else { return };
             let found = found.as_ref().cloned().map_err(|error| (error.kind(), error.to_string()));
             lookup.found.get_or_init(|| found);
