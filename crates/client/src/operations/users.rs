@@ -208,8 +208,7 @@ impl AsyncClient {
     ///
     /// The call first gives the user `root` its role. With `root_password`, it replaces that user
     /// by one that has this password. Without it, the client's certificate must be for `root`, and
-    /// the nodes must take their users from certificates. Nodes of release 0.5 cannot confirm that,
-    /// so they need the password.
+    /// the nodes must take their users from certificates.
     ///
     /// # Errors
     /// [`Rejection::Invalid`], before any change, if there is neither a password nor such a
@@ -261,9 +260,10 @@ impl AsyncClient {
         match self.whoami().await {
             // The rejection is the result, but has no revision. A request that needs no user
             // supplies it.
-            Err(Error::Store(StoreError::Auth(AuthError::NoUser | AuthError::Denied))) => {
-                self.call(RequestBody::History, |_| Some(true)).await
-            }
+            Err(
+                Error::Store(StoreError::Auth(AuthError::NoUser))
+                | Error::Rejected { reason: Rejection::Denied, .. },
+            ) => self.call(RequestBody::History, |_| Some(true)).await,
             result => Ok(result?.map(|user| user.is_some())),
         }
     }

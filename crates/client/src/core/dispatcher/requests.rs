@@ -13,6 +13,7 @@ use super::{
     PAUSE_MAX, PAUSE_MIN, PROBING_CALLS, SPARE_PAUSE_MAX,
 };
 use crate::core::attempts::{Attempt, RetryDecision};
+use crate::core::denial::Explanation;
 use crate::core::error::{Error, WriteId};
 use crate::core::known_nodes::{KnownNode, LinkState, Route};
 use crate::core::send_queue::SizeClass;
@@ -110,7 +111,7 @@ impl Dispatcher {
             return Some(Step::Wait(Wake { at, on_link_change: false }));
         }
         match pending.judge(rejection) {
-            RetryDecision::Fail(error) => Some(Step::Fail(error)),
+            RetryDecision::Fail(error) => Some(Step::Fail(Explanation::default().add_to(error))),
             RetryDecision::Renew => {
                 self.renew(pending);
                 None
@@ -293,7 +294,7 @@ impl Dispatcher {
         let time_left_ms = u32::try_from(time_left).unwrap_or(u32::MAX);
         let options = RequestOptions {
             unresponsive_leader: reported,
-            requester: self.login.requester_for(pending.requester.clone(), &body),
+            requester: self.requester_for(pending, &body),
             caller_address: pending.caller_address,
             max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
             local_after: self.local_after.filter(|_| body.can_be_local()),

@@ -2,12 +2,14 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
+use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody, StoreError};
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError, MAX_HEDGE_DELAY};
 use crate::core::attempts::{Attempt, NamedBy, RetryDecision};
+use crate::core::denial::Explanation;
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
@@ -21,19 +23,21 @@ impl Dispatcher {
         mut pending: Box<Pending>,
         (index, attempt): (usize, Attempt),
         settles: bool,
-        response: Response,
+        mut response: Response,
     ) {
+        let explanation = Explanation::take(&mut response.body);
         match response.body {
             ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
                 if error.needs_login()
-                    && self.retry_with_user(&mut pending, now, attempt.request) =>
+                    && self.retry_with_user(&mut pending, now, attempt.request)
+                    || error == AuthError::DENIED && self.retry_without_user(&mut pending, now) =>
             {
                 self.calls.put(pending, Wake::NOW);
             }
             ResponseBody::Error(error) => {
                 self.note_rejection(&mut pending, now, (index, &attempt), &error);
                 match self.on_error_response(&mut pending, now, index, &error) {
-                    Some(error) => self.finish(&pending, Err(error)),
+                    Some(error) => self.finish(&pending, Err(explanation.add_to(error))),
                     None => self.calls.put(pending, Wake::NOW),
                 }
             }
@@ -329,5 +333,6 @@ impl Dispatcher {
     pub(super) fn release(&mut self, pending: &Pending, is_abandoned: bool) {
         self.stop_awaiting(pending, is_abandoned);
         self.pausing.remove(&pending.id);
+        self.login.anonymous.remove(&pending.id);
     }
 }
