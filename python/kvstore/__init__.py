@@ -21,18 +21,8 @@ from ._errors import (
     ResultsLost,
     Unavailable,
 )
-from ._handles import (
-    AsyncLease,
-    AsyncLock,
-    AsyncMirror,
-    AsyncStream,
-    AsyncWatch,
-    Lease,
-    Lock,
-    Mirror,
-    Stream,
-    Watch,
-)
+from ._handles import AsyncMirror, AsyncStream, AsyncWatch, Mirror, Stream, Watch
+from ._held import AsyncLease, AsyncLock, Lease, Lock
 from ._native import Changes, Compare, Event, KeyValue, Op, Snapshot, Txn, TxnResult
 from ._node import Node
 

@@ -1,10 +1,8 @@
 """Derives a blocking method and one for asyncio from each function that returns a native call."""
 
-import asyncio
 import functools
 import inspect
 import os
-import weakref
 from collections.abc import Callable, Coroutine, Generator
 from datetime import timedelta
 from types import TracebackType
@@ -21,7 +19,8 @@ from typing import (
 )
 
 from ._errors import Error
-from ._native import Call, Wakeups
+from ._native import Call
+from ._waiting import run, wait
 
 Data: TypeAlias = str | bytes
 Duration: TypeAlias = float | timedelta
@@ -31,44 +30,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 B = TypeVar("B", bound="Blocking")
 A = TypeVar("A", bound="Async")
-
-
-class _Waiters:
-    """The pending calls of one event loop."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # This reference keeps another loop from getting the same id.
-        self.loop = loop
-        self.wakeups = Wakeups()
-        self.futures: dict[int, asyncio.Future[None]] = {}
-        loop.add_reader(self.wakeups.fileno(), self._wake)
-
-    def _wake(self) -> None:
-        for token in self.wakeups.take():
-            future = self.futures.get(token)
-            if future is not None and not future.done():
-                future.set_result(None)
-
-
-# An entry lives for as long as its loop is open, because only the loop's reader refers to it.
-_waiters: weakref.WeakValueDictionary[int, _Waiters] = weakref.WeakValueDictionary()
-
-
-async def run(call: Call[T]) -> T:
-    """Await `call`. Cancelling the task drops its future."""
-    loop = asyncio.get_running_loop()
-    waiters = _waiters.get(id(loop))
-    if waiters is None:
-        waiters = _waiters[id(loop)] = _Waiters(loop)
-    token = id(call)
-    try:
-        while (result := call.poll(waiters.wakeups, token)) is None:
-            future = waiters.futures[token] = loop.create_future()
-            await future
-        return result[0]
-    finally:
-        waiters.futures.pop(token, None)
-        call.cancel()
 
 
 class operation(Generic[P, T]):
@@ -86,7 +47,7 @@ class operation(Generic[P, T]):
 
     def blocking(self) -> Callable[..., Any]:
         begin = self.begin
-        return lambda *args, **kwargs: begin(*args, **kwargs).wait()
+        return lambda *args, **kwargs: wait(begin(*args, **kwargs))
 
     def awaitable(self) -> Callable[..., Any]:
         async def method(*args: Any, **kwargs: Any) -> T:
@@ -100,8 +61,8 @@ class opener(Generic[P, B, A]):
 
     def __init__(
         self,
-        blocking: Callable[[Any], B],
-        awaitable: Callable[[Any], A],
+        blocking: type[B],
+        awaitable: type[A],
         begin: Callable[Concatenate[Any, P], Call[Any]],
     ) -> None:
         self.begin: Callable[..., Call[Any]] = begin
@@ -115,16 +76,18 @@ class opener(Generic[P, B, A]):
         return self
 
     def blocking(self) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self.classes[0](self.begin(*args, **kwargs).wait())
+        return lambda *args, **kwargs: self.classes[0]._opener()(wait(self.begin(*args, **kwargs)))
 
     def awaitable(self) -> Callable[..., Any]:
-        return lambda *args, **kwargs: Opening(self.begin(*args, **kwargs), self.classes[1])
+        return lambda *args, **kwargs: Opening(
+            self.begin(*args, **kwargs), self.classes[1]._opener()
+        )
 
 
 class opens(Generic[B, A]):
     """Decorates a method as an `opener`."""
 
-    def __init__(self, blocking: Callable[[Any], B], awaitable: Callable[[Any], A]) -> None:
+    def __init__(self, blocking: type[B], awaitable: type[A]) -> None:
         self.classes = blocking, awaitable
 
     def __call__(self, begin: Callable[Concatenate[Any, P], Call[Any]]) -> opener[P, B, A]:
@@ -151,6 +114,11 @@ class Closable:
 
     _native: Any
 
+    @classmethod
+    def _opener(cls) -> Callable[[Any], Self]:
+        """Return the function that will wrap the native object for which a caller is asking."""
+        return cls
+
     def _close(self) -> Call[None]:
         call: Call[None] = self._native.close()
         return call
@@ -173,7 +141,7 @@ class Blocking(Closable):
 
     def close(self) -> None:
         """Do what leaving a `with` block does. A second call does nothing."""
-        self._close().wait()
+        wait(self._close())
 
     def __enter__(self) -> Self:
         self._enter()
@@ -186,6 +154,10 @@ class Blocking(Closable):
             self.close()
         except Error as failure:
             _report(failure, pending)
+        except BaseException:
+            # A signal handler may have raised before the object was closed.
+            self._close().cancel()
+            raise
 
 
 class Async(Closable):

@@ -4,23 +4,14 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Self
 
+from . import _log
 from . import _native as native
-from . import _process
-from ._calls import Async, Blocking, Closable, Data, Duration, Path, opens, operation, run
-from ._errors import create
-from ._handles import (
-    AsyncLease,
-    AsyncLock,
-    AsyncMirror,
-    AsyncStream,
-    AsyncWatch,
-    Lease,
-    Lock,
-    Mirror,
-    Stream,
-    Watch,
-)
+from ._calls import Async, Blocking, Closable, Data, Duration, Path, opens, operation
+from ._errors import LockTimeout, create
+from ._handles import AsyncMirror, AsyncStream, AsyncWatch, Mirror, Stream, Watch
+from ._held import AsyncLease, AsyncLock, Lease, Lock, release_unused
 from ._native import Call, Changes, Items, KeyValue, Question, Txn, TxnResult
+from ._waiting import run, wait
 
 DEFAULT_TTL = 10
 
@@ -42,32 +33,14 @@ def login(user: str | None, password: Data | None) -> tuple[str, Data] | None:
     return user, password
 
 
-class _Change:
-    """Calls the function of an `update`, which must not run inside a native call."""
-
-    def __init__(self, change: Callable[[bytes | None], Data | None]) -> None:
-        self._change = change
-        self._failure: Exception | None = None
-
-    def answer(self, question: Question) -> Call[Question | bytes | None]:
-        self._failure = None
-        try:
-            return question.answer(self._change(question.old))
-        except Exception as failure:  # noqa: BLE001
-            # The client asks again if the value was out of date, so this may not be the result.
-            self._failure = failure
-            return question.answer(None)
-        finally:
-            question.cancel()
-
-    def result(self, stored: bytes | None) -> bytes | None:
-        try:
-            if self._failure is not None:
-                raise self._failure
-            return stored
-        finally:
-            # Its traceback refers to this object, and that cycle would keep the caller's locks.
-            self._failure = None
+def _answer(
+    question: Question, change: Callable[[bytes | None], Data | None]
+) -> Call[Question | bytes | None]:
+    """Call the function of an `update`, which must not run inside a native call."""
+    try:
+        return question.answer(change(question.old))
+    finally:
+        question.cancel()
 
 
 class _Client(Closable):
@@ -96,20 +69,24 @@ class _Client(Closable):
             raise create("invalid", "no node given: pass endpoints, or set KVSTORE_ENDPOINTS")
         if user is None:
             user = os.environ.get("KVSTORE_USER") or None
-        _process.forward_logs()
+        _log.forward()
         self._native = native.Client(
             endpoints if isinstance(endpoints, str) else ",".join(endpoints),
             login(user, password),
             _file(cacert, "KVSTORE_CACERT"),
             _file(cert, "KVSTORE_CERT"),
             _file(key, "KVSTORE_KEY"),
-        ).with_options(timeout, None, None)
+            timeout,
+        )
 
     @classmethod
     def _of(cls, client: native.Client) -> Self:
         self = cls.__new__(cls)
         self._native = client
         return self
+
+    def _close(self) -> Call[None]:
+        return release_unused(self._native.close())
 
     def with_options(
         self,
@@ -118,11 +95,10 @@ class _Client(Closable):
         stale: bool | None = None,
         write_id: tuple[str, int] | None = None,
     ) -> Self:
-        """Return a client with other options, which shares this one's connections.
+        """Return a copy with other options, which shares the connections and needs no closing.
 
-        With `stale`, reads need no leader, and may be out of date. With a `write_id`, the client is
-        for one write, which is applied once however often it is repeated. That id comes from
-        OutcomeUnknown, or is a name and a sequence number of your choice.
+        With `stale`, reads need no leader, and may be out of date. With the `write_id` of an
+        OutcomeUnknown, the copy repeats that write, which is applied only once.
         """
         return self._of(self._native.with_options(timeout, stale, write_id))
 
@@ -153,8 +129,13 @@ class _Client(Closable):
 
     @operation
     def delete_prefix(self, prefix: Data) -> Call[int]:
-        """Delete all keys that start with `prefix`, and return their number."""
+        """Delete all keys with a `prefix`, which must not be empty, and return their number."""
         return self._native.delete_prefix(prefix)
+
+    @operation
+    def delete_all(self) -> Call[int]:
+        """Delete every key in the store, and return their number."""
+        return self._native.delete_all()
 
     @operation
     def cas(self, key: Data, expected: Data | None, new: Data) -> Call[bool]:
@@ -199,10 +180,10 @@ class _Client(Closable):
     def lock(
         self, name: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None
     ) -> Call[native.Lock]:
-        """Wait in line for a lock, and raise LockTimeout after `wait`.
+        """Wait in line for a lock, and raise LockTimeout if another still has it after `wait`.
 
-        A `wait` of 0 takes the lock only if it is free. If this process dies, the lock is released
-        after about `ttl`.
+        A free lock is taken even if `wait` is 0. An outage raises Unavailable. If this process
+        dies, the lock is released after about `ttl`.
         """
         return self._native.campaign(name, b"", ttl, wait)
 
@@ -228,7 +209,10 @@ class Client(_Client, Blocking):
     """A blocking client, which any number of threads can share.
 
     It finds the leader and retries by itself, so a failover is only a slower call. Each write is
-    applied at most once. Locks, leases, watches and mirrors outlive the client that opened them.
+    applied at most once. The child of a fork can go on using it.
+
+    Closing it ends its waits for locks, and releases its locks and leases, unless a block or
+    another thread is using them. Watches and mirrors outlive it.
     """
 
     def scan(
@@ -254,15 +238,17 @@ class Client(_Client, Blocking):
         `change` gets None for a missing key. If it returns None or raises, nothing is stored. It
         may run several times, and only its last result is stored and returned.
         """
-        function, call = _Change(change), self._native.update(key)
-        while isinstance(step := call.wait(), Question):
-            call = function.answer(step)
-        return function.result(step)
+        call = self._native.update(key)
+        while isinstance(step := wait(call), Question):
+            call = _answer(step, change)
+        return step
 
     def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> Lock | None:
         """Take a lock if it is free, and return None if it is held."""
-        lock = self._native.try_lock(name, ttl).wait()
-        return None if lock is None else Lock(lock)
+        try:
+            return self.lock(name, ttl=ttl, wait=0)
+        except LockTimeout:
+            return None
 
 
 class AsyncClient(_Client, Async):
@@ -288,12 +274,14 @@ class AsyncClient(_Client, Async):
         self, key: Data, change: Callable[[bytes | None], Data | None]
     ) -> bytes | None:
         """Do the same as `Client.update`. `change` is a plain function."""
-        function, call = _Change(change), self._native.update(key)
+        call = self._native.update(key)
         while isinstance(step := await run(call), Question):
-            call = function.answer(step)
-        return function.result(step)
+            call = _answer(step, change)
+        return step
 
     async def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> AsyncLock | None:
         """Take a lock if it is free, and return None if it is held."""
-        lock = await run(self._native.try_lock(name, ttl))
-        return None if lock is None else AsyncLock(lock)
+        try:
+            return await self.lock(name, ttl=ttl, wait=0)
+        except LockTimeout:
+            return None

@@ -1,7 +1,5 @@
 """The exceptions. The native module creates them too, so none may define `__init__`."""
 
-from typing import Any
-
 from ._native import Txn
 
 
@@ -34,10 +32,6 @@ class OutcomeUnknown(Error):
         client = f"client.with_options(write_id={self.write_id!r})"
         return f"{super().__str__()}. To learn the result, make {call} on {client}"
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        # A transaction cannot be pickled, and a pool of processes would then lose the whole error.
-        return type(self), self.args, self.__dict__ | {"txn": None}
-
 
 class ResultsLost(Error):
     """The transaction was applied, but its results are lost. Do not repeat it."""
@@ -51,7 +45,7 @@ class LockLost(Error):
 
 
 class LockTimeout(Error, TimeoutError):
-    """The lock was not acquired within `wait`."""
+    """Another caller still had the lock after `wait`."""
 
 
 class Compacted(Error):

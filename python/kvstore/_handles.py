@@ -1,100 +1,15 @@
-"""Locks, leases, mirrors and streams, each in a blocking form and one for asyncio."""
+"""Mirrors and streams, each in a blocking form and one for asyncio."""
 
-import threading
 from collections import deque
+from time import monotonic
 from typing import Generic, Self, TypeVar
 
 from . import _native as native
-from . import _process
-from ._calls import Async, Blocking, Closable, Duration, operation, run
-from ._errors import create
-from ._native import Call, Changes, Compare, Snapshot
+from ._calls import Async, Blocking, Closable, Duration, operation
+from ._native import Call, Changes, Snapshot
+from ._waiting import end_turn, run, wait
 
 T = TypeVar("T")
-H = TypeVar("H", native.Lock, native.Lease)
-
-
-class _Held(Closable, Generic[H]):
-    _native: H
-
-    def __init__(self, handle: H) -> None:
-        self._native = handle
-        self._inside: threading.Thread | None = None
-        _process.held[id(self)] = self
-
-    def _enter(self) -> None:
-        self._inside = threading.current_thread()
-
-    @operation
-    def wait_lost(self, timeout: Duration | None = None) -> Call[bool]:
-        """Wait until it can no longer be relied on, and return whether that is so.
-
-        A lock then stays lost. A lease is still renewed, and can recover after an outage.
-        """
-        return self._native.wait_lost(timeout)
-
-
-class _Lock(_Held[native.Lock]):
-    def _enter(self) -> None:
-        super()._enter()
-        if self.is_lost:
-            raise create("lock_lost", "the lock is already lost or released: acquire it again")
-
-    @property
-    def token(self) -> int:
-        """The fencing token, which is higher than that of every earlier holder."""
-        return self._native.token
-
-    @property
-    def key(self) -> bytes:
-        """The key that represents this holder."""
-        return self._native.key
-
-    @property
-    def lease(self) -> int:
-        """The id of the holder's lease."""
-        return self._native.lease
-
-    @property
-    def condition(self) -> Compare:
-        """A condition for a transaction, which is true until the cluster releases this lock.
-
-        That can be after `is_lost` becomes true, but never after another caller has the lock.
-        """
-        return self._native.condition
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the lock is lost or released. Once true, it stays true."""
-        return self._native.is_lost()
-
-
-class Lock(_Lock, Blocking):
-    """A lock that is held, or an election that is won.
-
-    Closing it releases it, and raises LockLost if it was lost meanwhile. Dropping it releases it
-    without waiting. A process can pause for longer than the TTL at any time, so pass `token` to the
-    protected resource, or guard writes to this store with `condition`.
-    """
-
-
-class AsyncLock(_Lock, Async):
-    """A Lock for asyncio."""
-
-
-class _Lease(_Held[native.Lease]):
-    @property
-    def id(self) -> int:
-        """The id with which `put` attaches a key to this lease."""
-        return self._native.id
-
-
-class Lease(_Lease, Blocking):
-    """A lease that renews itself. Closing or dropping it revokes it, which deletes its keys."""
-
-
-class AsyncLease(_Lease, Async):
-    """A Lease for asyncio."""
 
 
 class _Mirror(Closable):
@@ -117,20 +32,25 @@ class _Mirror(Closable):
         """Wait until the copy has every change up to `revision`, such as that of a `put`."""
         return self._native.wait_for_revision(revision)
 
-    @operation
-    def wait_for_change(
-        self, seen: Snapshot, timeout: Duration | None = None
-    ) -> Call[Snapshot | None]:
-        """Wait for contents that are newer than `seen`. Return None after `timeout`."""
-        return self._native.wait_for_change(seen, timeout)
-
 
 class Mirror(_Mirror, Blocking):
     """A local copy of the keys with one prefix, which follows their changes. It can be stale."""
 
+    def wait_for_change(self, seen: Snapshot, timeout: Duration | None = None) -> Snapshot | None:
+        """Wait for contents that are newer than `seen`. Return None after `timeout`."""
+        return wait(self._native.wait_for_change(seen, timeout))
+
 
 class AsyncMirror(_Mirror, Async):
     """A Mirror for asyncio."""
+
+    async def wait_for_change(
+        self, seen: Snapshot, timeout: Duration | None = None
+    ) -> Snapshot | None:
+        """Wait for contents that are newer than `seen`. Return None after `timeout`."""
+        # Under steady writes, a slow reader always finds a change.
+        await end_turn()
+        return await run(self._native.wait_for_change(seen, timeout))
 
 
 class _Stream(Closable, Generic[T]):
@@ -144,6 +64,12 @@ class _Stream(Closable, Generic[T]):
         self._ready.clear()
         return super()._close()
 
+    def _take(self) -> T:
+        # A signal handler can raise after any call, which would lose the result of `popleft`.
+        item = self._ready[0]
+        del self._ready[0]
+        return item
+
 
 class Stream(_Stream[T], Blocking):
     """An iterator for one reader at a time. Any thread can end it with `close`."""
@@ -152,25 +78,32 @@ class Stream(_Stream[T], Blocking):
         return self
 
     def __next__(self) -> T:
-        while not self._ready:
-            if (items := self._native.next(None).wait()) is None:
+        ready = self._ready
+        while not ready:
+            if not wait(self._native.fill(ready, None)):
                 raise StopIteration
-            self._ready.extend(items)
-        return self._ready.popleft()
+        # This is `_take`, without the cost of a call for each key of a scan.
+        item = ready[0]
+        del ready[0]
+        return item
 
 
 class AsyncStream(_Stream[T], Async):
     """A Stream for asyncio. Cancelling its reader loses no item."""
 
+    # A reader with a backlog never has to wait, so it must let the other tasks run at this time.
+    _turn_ends = 0.0
+
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
+        if self._turn_ends < monotonic():
+            self._turn_ends = await end_turn()
         while not self._ready:
-            if (items := await run(self._native.next(None))) is None:
+            if not await run(self._native.fill(self._ready, None)):
                 raise StopAsyncIteration
-            self._ready.extend(items)
-        return self._ready.popleft()
+        return self._take()
 
 
 class Watch(Stream[Changes]):
@@ -178,8 +111,9 @@ class Watch(Stream[Changes]):
 
     def next(self, timeout: Duration | None = None) -> Changes | None:
         """Return the next revision's changes, or None after `timeout` or once it is closed."""
-        items = self._native.next(timeout).wait()
-        return items[0] if items else None
+        if not self._ready:
+            wait(self._native.fill(self._ready, timeout))
+        return self._take() if self._ready else None
 
 
 class AsyncWatch(AsyncStream[Changes]):
@@ -187,5 +121,8 @@ class AsyncWatch(AsyncStream[Changes]):
 
     async def next(self, timeout: Duration | None = None) -> Changes | None:
         """Return the next revision's changes, or None after `timeout` or once it is closed."""
-        items = await run(self._native.next(timeout))
-        return items[0] if items else None
+        if self._turn_ends < monotonic():
+            self._turn_ends = await end_turn()
+        if not self._ready:
+            await run(self._native.fill(self._ready, timeout))
+        return self._take() if self._ready else None

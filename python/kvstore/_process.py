@@ -1,28 +1,17 @@
-"""What the package does for the whole process: logging, and the work at a fork and at exit."""
+"""What the package does for the whole process, at a fork and at exit."""
 
 import atexit
 import contextlib
-import logging
 import os
 import socket
-import threading
-import time
-import weakref
-from typing import Any, NamedTuple, Protocol
+import sys
+from typing import NamedTuple
 
-from . import _native
+from . import _held, _log, _native
 from ._calls import Path
-from ._errors import Error
 
-# How long an exit waits for the release of all locks, for the end of all nodes, and for the log.
+# How long an exit waits for the log, for the release of all locks, and for the end of all nodes.
 EXIT_SECONDS = 2.0
-
-logger = logging.getLogger("kvstore")
-
-
-class Held(Protocol):
-    _native: Any
-    _inside: threading.Thread | None
 
 
 class Port(NamedTuple):
@@ -36,73 +25,34 @@ class Resources(NamedTuple):
     ports: set[Port]
 
 
-# Unlike a WeakSet, this can be listed while other threads add to it.
-held: weakref.WeakValueDictionary[int, Held] = weakref.WeakValueDictionary()
 # The running nodes.
 nodes: set[_native.Node] = set()
 # What each node and each test cluster occupies. A child cannot ask them.
 occupied: dict[object, Resources] = {}
-# The socket at which records arrive, and the thread that reads it.
-_log: tuple[socket.socket, threading.Thread] | None = None
 
 
-def forward_logs() -> None:
-    """Pass the native records to `logger`, from the level that it has now."""
-    global _log
-    descriptor = _native.log_descriptor(logger.getEffectiveLevel())
-    if _log is None:
-        reader, writer = socket.socketpair(type=socket.SOCK_DGRAM)
-        thread = threading.Thread(target=_read_logs, args=(reader,), name="kv-log", daemon=True)
-        _log = reader, thread
-        with writer:
-            reader.setblocking(True)
-            writer.setblocking(False)
-            os.dup2(writer.fileno(), descriptor, inheritable=False)
-        thread.start()
+class _Exit:
+    """Releases the locks and stops the nodes when it is destroyed, after all modules."""
 
+    def __init__(self) -> None:
+        self.call, self.seconds = _native.Call, EXIT_SECONDS
+        self.holdings, self.nodes = _held.holdings, nodes
 
-def _read_logs(reader: socket.socket) -> None:
-    with contextlib.suppress(OSError):
-        while record := reader.recv(65536):
-            level, _, message = record.decode(errors="replace").partition(" ")
-            logger.log(int(level), "%s", message)
+    def __del__(self) -> None:
+        releases = [holding.native.close() for holding in self.holdings.values()]
+        self.call.all([self.call.leave_queues(), *releases]).finish(self.seconds)
+        self.call.all([node.close() for node in self.nodes]).finish(self.seconds)
 
 
 @atexit.register
 def _exit() -> None:
-    calls = []
-    for reference in held.valuerefs():
-        if (handle := reference()) is None:
-            continue
-        inside = handle._inside
-        if inside is not None and inside is not threading.current_thread() and inside.is_alive():
-            # That thread works on until the process ends, so its lease must expire instead.
-            handle._native.leak()
-        else:
-            calls.append(handle._native.close())
-    _finish(calls)
-    _finish([node.close() for node in list(nodes)])
-    if _log is not None:
-        # The thread passes on the last records, and ends. The interpreter would abort if it had
-        # to stop the thread in the middle of a write to stderr.
-        reader, thread = _log
-        reader.shutdown(socket.SHUT_RD)
-        thread.join(EXIT_SECONDS)
-
-
-def _finish(calls: list[_native.Call[None]]) -> None:
-    end = time.monotonic() + EXIT_SECONDS
-    for call in calls:
-        with contextlib.suppress(Error, TimeoutError):
-            call.wait(max(0, end - time.monotonic()))
+    _log.end(EXIT_SECONDS)
+    # Daemon threads and other exit handlers still run, and may rely on a lock. The interpreter
+    # stops them all before it clears its modules, and it clears `sys` after the program's own.
+    vars(sys)["_kvstore_exit"] = _Exit()
 
 
 def _enter_child() -> None:
-    global _log
-    if _log is not None:
-        _log[0].close()
-        _log = None
-    held.clear()
     nodes.clear()
     if occupied:
         _release_descriptors()

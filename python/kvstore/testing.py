@@ -10,10 +10,11 @@ def test_write_survives_a_failover(kvstore_cluster):
 import socket
 import weakref
 
+from . import _log, _process
 from . import _native as native
-from . import _process
 from ._calls import Blocking
 from ._client import AsyncClient, Client
+from ._waiting import wait
 
 __all__ = ["Cluster"]
 
@@ -24,9 +25,9 @@ class Cluster(Blocking):
     _native: native.Cluster
 
     def __init__(self, size: int = 3) -> None:
-        _process.forward_logs()
+        _log.forward()
         before = set(_process.open_ports().values())
-        self._native = native.Cluster.start(size).wait()
+        self._native = wait(native.Cluster.start(size))
         new = set(_process.open_ports().values()) - before
         # The cluster reserves each of its TCP ports by binding the UDP port with the same number.
         kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
@@ -48,7 +49,7 @@ class Cluster(Blocking):
 
     def client(self) -> Client:
         """Create a client, which ignores the KVSTORE_* variables."""
-        return Client._of(native.Client(self.endpoints, None, None, None, None))
+        return Client._of(native.Client(self.endpoints, None, None, None, None, None))
 
     def async_client(self) -> AsyncClient:
         """Create a client like `client`, for asyncio."""
@@ -56,32 +57,32 @@ class Cluster(Blocking):
 
     def leader(self) -> int:
         """Return the id of the leader. During a failover, wait for the new one."""
-        return self._native.leader().wait()
+        return wait(self._native.leader())
 
     def kill(self, node: int) -> None:
         """Stop a node as if its process had been killed. It keeps its data."""
-        self._native.act("kill", node).wait()
+        wait(self._native.act("kill", node))
 
     def restart(self, node: int) -> None:
         """Start a killed node again."""
-        self._native.act("restart", node).wait()
+        wait(self._native.act("restart", node))
 
     def silence(self, node: int) -> None:
         """Hold back all bytes to and from a node, as if its machine had stopped responding."""
-        self._native.act("silence", node).wait()
+        wait(self._native.act("silence", node))
 
     def heal(self, node: int) -> None:
         """End the silence of a node."""
-        self._native.act("heal", node).wait()
+        wait(self._native.act("heal", node))
 
     def cut_off_clients(self) -> None:
         """Hold back all bytes of all clients, so that their calls time out and their locks end."""
-        self._native.act("cut_off_clients", 0).wait()
+        wait(self._native.act("cut_off_clients", 0))
 
     def lose_next_write_response(self) -> None:
         """Apply the next write, and cut off the clients before they learn its result."""
-        self._native.act("lose_next_write_response", 0).wait()
+        wait(self._native.act("lose_next_write_response", 0))
 
     def heal_clients(self) -> None:
         """Let the clients reach the nodes again."""
-        self._native.act("heal_clients", 0).wait()
+        wait(self._native.act("heal_clients", 0))

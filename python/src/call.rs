@@ -1,22 +1,23 @@
-//! Runs a future for a blocking caller, or for asyncio.
+//! Runs a future for a blocking caller, or for an event loop.
 
+use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::panic::{self, AssertUnwindSafe};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
+use kvstore::client::Deadline;
 use pyo3::IntoPyObjectExt;
-use pyo3::exceptions::PyTimeoutError;
 use pyo3::prelude::*;
 
 use crate::errors::{Failure, Result};
-use crate::owned::Owned;
+use crate::owned::{Owned, lock};
 use crate::values::Seconds;
 
 /// How often a blocked thread looks for a signal, because a signal does not unpark it.
@@ -27,19 +28,40 @@ pub(crate) const NONE: Option<bool> = None;
 
 type Task = Pin<Box<dyn Future<Output = Result<Py<PyAny>>> + Send>>;
 
+/// The calls that wait in a lock's queue. Only a thread that has the GIL locks this.
+static CONTENDERS: Mutex<Vec<(Weak<Owned<Task>>, Deadline)>> = Mutex::new(Vec::new());
+
 /// An operation that begins with its first poll.
 #[pyclass(frozen, generic, module = "kvstore._native")]
-pub(crate) struct Call(Owned<Task>);
+pub(crate) struct Call(Arc<Owned<Task>>);
 
 impl Call {
     pub(crate) fn new<T: for<'py> IntoPyObject<'py>>(
         future: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Self {
-        Self(Owned::new(Box::pin(async {
+        Self(Arc::new(Owned::new(Box::pin(async {
             let value = future.await?;
             // The polling thread already has the GIL.
             Ok(Python::attach(|py| value.into_py_any(py))?)
-        })))
+        }))))
+    }
+
+    /// Marks this call as a wait for a lock, which an exit ends by cancelling `deadline`.
+    pub(crate) fn contending(self, deadline: Deadline) -> Self {
+        let mut contenders = lock(&CONTENDERS);
+        if contenders.len() == contenders.capacity() {
+            contenders.retain(|(task, _)| task.strong_count() > 0);
+        }
+        contenders.push((Arc::downgrade(&self.0), deadline));
+        self
+    }
+
+    /// Returns a call that runs all `tasks` to their ends, whatever their results.
+    fn joining(mut tasks: Vec<Task>) -> Self {
+        Self::new(poll_fn(move |context| {
+            tasks.retain_mut(|task| task.as_mut().poll(context).is_pending());
+            if tasks.is_empty() { Poll::Ready(Ok(NONE)) } else { Poll::Pending }
+        }))
     }
 
     /// Returns a call that has nothing to do.
@@ -79,27 +101,48 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Blocks without the GIL until the call ends. After `limit` or a signal, cancels it.
-    #[pyo3(signature = (limit=None))]
-    fn wait(&self, py: Python<'_>, limit: Option<Seconds>) -> PyResult<Py<PyAny>> {
+    /// Returns a call that runs all `calls` together, and ignores their results.
+    #[staticmethod]
+    fn all(calls: Vec<PyRef<'_, Self>>) -> Self {
+        Self::joining(calls.iter().filter_map(|call| call.0.take().ok()?).collect())
+    }
+
+    /// Returns a call in which all waiters of this process leave their queues. Their own threads must
+    /// not run again.
+    #[staticmethod]
+    fn leave_queues() -> Self {
+        let contenders = std::mem::take(&mut *lock(&CONTENDERS));
+        let take = |(task, deadline): (Weak<Owned<Task>>, Deadline)| {
+            let task = task.upgrade()?.take().ok()??;
+            deadline.cancel();
+            Some(task)
+        };
+        Self::joining(contenders.into_iter().filter_map(take).collect())
+    }
+
+    /// Blocks without the GIL until the call ends. After a signal, cancels it.
+    fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let waker = thread_waker();
-        let end = limit.and_then(|limit| Instant::now().checked_add(limit.0));
         loop {
             if let Some(value) = self.step(&waker)? {
                 return Ok(value);
-            }
-            if end.is_some_and(|end| end <= Instant::now()) {
-                self.cancel();
-                return Err(PyTimeoutError::new_err("the call did not end in time"));
             }
             py.detach(|| thread::park_timeout(SIGNAL_CHECK));
             py.check_signals().inspect_err(|_| self.cancel())?;
         }
     }
 
+    /// Blocks until the call ends, but at most for `limit`. It works while the interpreter ends.
+    fn finish(&self, limit: Seconds) {
+        let (waker, began) = (thread_waker(), Instant::now());
+        while matches!(self.step(&waker), Ok(None)) && began.elapsed() < limit.0 {
+            thread::park_timeout(limit.0.saturating_sub(began.elapsed()));
+        }
+    }
+
     /// Returns a tuple of the result. Otherwise `wakeups` gets `token` once a poll is worthwhile.
     fn poll(&self, wakeups: &Wakeups, token: usize) -> Result<Option<(Py<PyAny>,)>> {
-        let waker = Waker::from(Arc::new(Enqueue(Arc::clone(&wakeups.0), token)));
+        let waker = Waker::from(Arc::new(Enqueue(wakeups.0.get()?, token)));
         Ok(self.step(&waker)?.map(|value| (value,)))
     }
 
@@ -124,7 +167,7 @@ impl Wake for Unpark {
 
 /// The tokens of one event loop's woken calls. Its descriptor is readable while there are any.
 #[pyclass(frozen, module = "kvstore._native")]
-pub(crate) struct Wakeups(Arc<Queue>);
+pub(crate) struct Wakeups(Owned<Arc<Queue>>);
 
 struct Queue {
     tokens: Mutex<Vec<usize>>,
@@ -139,17 +182,18 @@ impl Wakeups {
         let (reader, writer) = UnixStream::pair()?;
         reader.set_nonblocking(true)?;
         writer.set_nonblocking(true)?;
-        Ok(Self(Arc::new(Queue { tokens: Mutex::default(), reader, writer })))
+        Ok(Self(Owned::new(Arc::new(Queue { tokens: Mutex::default(), reader, writer }))))
     }
 
-    fn fileno(&self) -> RawFd {
-        self.0.reader.as_raw_fd()
+    fn fileno(&self) -> Result<RawFd> {
+        Ok(self.0.get()?.reader.as_raw_fd())
     }
 
-    fn take(&self) -> Vec<usize> {
+    fn take(&self) -> Result<Vec<usize>> {
+        let queue = self.0.get()?;
         // Read first, so that a token which arrives meanwhile leaves its byte in the socket.
-        _ = (&self.0.reader).read(&mut [0; 64]);
-        std::mem::take(&mut self.0.tokens.lock().unwrap_or_else(PoisonError::into_inner))
+        _ = (&queue.reader).read(&mut [0; 64]);
+        Ok(std::mem::take(&mut lock(&queue.tokens)))
     }
 }
 
@@ -157,7 +201,7 @@ struct Enqueue(Arc<Queue>, usize);
 
 impl Wake for Enqueue {
     fn wake(self: Arc<Self>) {
-        let mut tokens = self.0.tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = lock(&self.0.tokens);
         tokens.push(self.1);
         let is_first = tokens.len() == 1;
         drop(tokens);

@@ -1,42 +1,61 @@
 //! The calls of a client. `kvstore._client` documents them.
 
 use std::path::PathBuf;
+use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use kvstore::client::unstable::client_in_child;
 use kvstore::client::{
     AsyncClient, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
-    CredentialFiles, Deadline, Error, KeyRange, LeaseId, Options, Range, Revision, Sequence,
-    WatchOptions, WriteId,
+    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, WatchOptions,
+    WriteId,
 };
 use kvstore_protocol::address;
-use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
 use crate::errors::{Failure, Result};
-use crate::handles::{Items, Lease, Lock, Mirror, Source};
+use crate::handles::{Lease, Lock, Mirror};
 use crate::owned::Owned;
+use crate::streams::{Items, Source};
+use crate::txn::{Txn, TxnResult};
 use crate::update;
-use crate::values::{Data, KeyValue, Seconds, Txn, TxnResult};
+use crate::values::{Data, KeyValue, Seconds};
 
 /// A user's name and password.
 pub(crate) type Login = Option<(String, Data)>;
 
 #[pyclass(frozen, module = "kvstore._native")]
-pub(crate) struct Client(Owned<AsyncClient>);
+pub(crate) struct Client {
+    client: Owned<AsyncClient>,
+    /// A number that only this client, its copies, and their locks and leases have.
+    family: u64,
+    is_copy: bool,
+}
 
 impl Client {
     pub(crate) fn connect(mut options: Options, login: Login) -> Result<Self> {
+        static FAMILIES: AtomicU64 = AtomicU64::new(0);
         if let Some((name, password)) = login {
             options = options.with_user(name, password);
         }
-        Ok(Self(Owned::new(AsyncClient::connect(options)?)))
+        let client = Owned::new(AsyncClient::connect(options)?);
+        Ok(Self { client, family: FAMILIES.fetch_add(1, Relaxed), is_copy: false })
+    }
+
+    fn lock(&self) -> Result<MutexGuard<'_, Option<AsyncClient>>> {
+        self.client.lock_or_replace(|inherited| Ok(client_in_child(inherited)?))
+    }
+
+    fn rust(&self) -> Result<AsyncClient> {
+        self.lock()?.clone().ok_or_else(Failure::closed)
     }
 
     fn call<T: for<'py> IntoPyObject<'py>, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         operation: impl FnOnce(AsyncClient) -> F,
     ) -> Result<Call> {
-        Ok(Call::new(operation(self.0.get()?)))
+        Ok(Call::new(operation(self.rust()?)))
     }
 }
 
@@ -62,6 +81,7 @@ impl Client {
         ca: Option<PathBuf>,
         cert: Option<PathBuf>,
         key: Option<PathBuf>,
+        timeout: Option<Seconds>,
     ) -> Result<Self> {
         // A bare port is on this machine, as for `kv_client`. The client checks all other forms.
         let complete = |part: &str| match part.parse::<u16>() {
@@ -70,7 +90,8 @@ impl Client {
         };
         let has_tls = ca.is_some() || cert.is_some() || key.is_some();
         let tls = has_tls.then(|| Credential::read(&CredentialFiles { ca, cert, key, crl: None }));
-        let options = Options::new(address::split_list(endpoints).map(complete));
+        let mut options = Options::new(address::split_list(endpoints).map(complete));
+        options.timeout = timeout.map_or(options.timeout, |timeout| timeout.0);
         Self::connect(options.with_tls(tls.transpose().map_err(Failure::invalid)?), login)
     }
 
@@ -80,7 +101,7 @@ impl Client {
         stale: Option<bool>,
         write_id: Option<(String, u64)>,
     ) -> Result<Self> {
-        let mut client = self.0.get()?;
+        let mut client = self.rust()?;
         if let Some(timeout) = timeout {
             client.set_timeout(timeout.0);
         }
@@ -92,11 +113,13 @@ impl Client {
             let id = WriteId { client: client_id(&id)?, sequence: Sequence(sequence) };
             client = client.with_write_id(id);
         }
-        Ok(Self(Owned::new(client)))
+        Ok(Self { client: Owned::new(client), family: self.family, is_copy: true })
     }
 
-    fn close(&self) -> Result<Call> {
-        self.0.take().map(|_| Call::done())
+    /// Ends the waits and returns the family, unless this client is a copy or is already closed.
+    fn close(&self) -> Result<Option<u64>> {
+        let client = self.lock()?.take().filter(|_| !self.is_copy);
+        Ok(client.inspect(AsyncClient::close).map(|_| self.family))
     }
 
     fn get(&self, key: Data) -> Result<Call> {
@@ -129,6 +152,10 @@ impl Client {
         self.call(|client| async move { Ok(client.delete_range(prefix.keys(true)).await?.value) })
     }
 
+    fn delete_all(&self) -> Result<Call> {
+        self.call(|client| async move { Ok(client.delete_all().await?.value) })
+    }
+
     fn cas(&self, key: Data, expected: Option<Data>, new: Data) -> Result<Call> {
         self.call(|client| async move {
             let expected = expected.as_ref().map(Data::as_ref);
@@ -147,7 +174,7 @@ impl Client {
     }
 
     fn update(&self, key: Data) -> Result<Call> {
-        Ok(update::begin(self.0.get()?, key))
+        Ok(update::begin(self.rust()?, key))
     }
 
     fn txn(&self, txn: Txn) -> Result<Call> {
@@ -172,7 +199,7 @@ impl Client {
         };
         let revision = Revision(revision);
         let range = Range { revision, limit, keys_only, descending, ..Range::new(keys) };
-        Ok(Items::new(Source::Pages(self.0.get()?.scan(range))))
+        Ok(Items::new(Source::Pages(self.rust()?.scan(range))))
     }
 
     fn watch(&self, key: Data, prefix: bool, start: u64, previous: bool) -> Result<Call> {
@@ -187,7 +214,8 @@ impl Client {
     }
 
     fn lease(&self, ttl: Seconds) -> Result<Call> {
-        self.call(|client| async move { Ok(Lease::new(client.lease(ttl.0).await?, client)) })
+        let family = self.family;
+        self.call(|client| async move { Ok(Lease::new(client.lease(ttl.0).await?, family)) })
     }
 
     fn campaign(
@@ -197,26 +225,12 @@ impl Client {
         ttl: Seconds,
         wait: Option<Seconds>,
     ) -> Result<Call> {
-        // A deadline includes the round trips, so one of zero would miss even a free lock.
-        if wait.as_ref().is_some_and(|wait| wait.0.is_zero()) {
-            if !value.0.is_empty() {
-                return Err(PyValueError::new_err("a campaign needs a wait above 0 s").into());
-            }
-            return self.call(|client| async move {
-                let lock = client.try_lock(name, ttl.0).await?.ok_or(Error::LockTimedOut)?;
-                Ok(Lock::new(lock, client))
-            });
-        }
-        self.call(|client| async move {
-            let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
-            Ok(Lock::new(client.campaign(name, value, ttl.0, &deadline).await?, client))
-        })
-    }
-
-    fn try_lock(&self, name: Data, ttl: Seconds) -> Result<Call> {
-        self.call(|client| async move {
-            Ok(client.try_lock(name, ttl.0).await?.map(|lock| Lock::new(lock, client)))
-        })
+        let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
+        let (family, cancellation) = (self.family, deadline.clone());
+        let call = self.call(|client| async move {
+            Ok(Lock::new(client.campaign(name, value, ttl.0, &deadline).await?, family))
+        });
+        Ok(call?.contending(cancellation))
     }
 
     fn leader(&self, name: Data) -> Result<Call> {

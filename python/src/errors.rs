@@ -4,9 +4,30 @@ use kvstore::NodeError;
 use kvstore::client::Error;
 use pyo3::prelude::*;
 
-use crate::values::Txn;
+use crate::txn::Txn;
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
+
+/// The names of Rust's API that a message can have, each with what a Python program uses instead.
+const TERMS: [(&str, &str); 9] = [
+    ("`with_members`", "`members`"),
+    ("`with_listen_address`", "`listen`"),
+    ("`with_join`", "`join=True`"),
+    ("`with_tls`", "`tls`"),
+    ("`with_insecure`", "`insecure=True`"),
+    ("`with_root_password_file`", "`root_password_file`"),
+    ("`with_root_password_reset`", "`reset_root_password=True`"),
+    ("`Restore`", "`kvstore restore`"),
+    ("`MemberChange::replace`", "`kv_client member replace`"),
+];
+
+/// Returns `message` with advice that a Python program can follow.
+pub(crate) fn in_python_terms(message: String) -> String {
+    if !message.contains('`') {
+        return message;
+    }
+    TERMS.iter().fold(message, |message, (rust, python)| message.replace(rust, python))
+}
 
 /// An error that any thread can create without the GIL.
 pub(crate) enum Failure {
@@ -31,7 +52,12 @@ impl Failure {
             Self::Python(error) => return Err(error),
             Self::Other(code, message) => return create(py, code, message, false),
         };
-        let exception = create(py, error.code(), error.to_string(), error.is_transient())?;
+        let message = match &error {
+            // The exception says in Python's terms how to repeat the write.
+            Error::Unknown { reason, .. } => format!("outcome unknown: {reason}"),
+            error => error.to_string(),
+        };
+        let exception = create(py, error.code(), message, error.is_transient())?;
         match error {
             Error::Unknown { identity, update, .. } => {
                 let id = identity.map(|id| (id.client.to_string(), id.sequence.0));
@@ -59,7 +85,7 @@ fn create<'py>(
     let errors = py.import("kvstore._errors")?;
     let default = errors.getattr(if is_transient { "Unavailable" } else { "Error" })?;
     let class = errors.getattr("BY_CODE")?.call_method1("get", (code, default))?;
-    let exception = class.call1((message,))?;
+    let exception = class.call1((in_python_terms(message),))?;
     exception.setattr("code", code)?;
     Ok(exception)
 }

@@ -1,70 +1,73 @@
-//! Locks, leases, mirrors and streams. `kvstore._handles` documents them.
+//! Locks, leases and mirrors. `kvstore._held` and `kvstore._handles` document them.
 
 use std::future::poll_fn;
-use std::mem;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use kvstore::client::{
-    AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, Error,
-    Revision, StoreError,
-};
+use kvstore::client::unstable::mirror_in_child;
+use kvstore::client::{AsyncLease, AsyncLock, AsyncMirror, Error, Revision};
 use pyo3::prelude::*;
 
 use crate::call::{Call, NONE};
 use crate::errors::{Failure, Result};
-use crate::owned::Owned;
-use crate::values::{Changes, Compare, Data, KeyValue, Seconds, Snapshot, or_forever, pairs};
+use crate::owned::{Owned, lock};
+use crate::txn::Compare;
+use crate::values::{Data, Seconds, Snapshot, or_forever};
 
-/// A value that callers wait on. Closing it ends their waits, so that none of them keeps it alive.
-struct Awaited<T>(Owned<(Arc<T>, Vec<oneshot::Sender<()>>)>);
+/// A caller's wait, until the value that it refers to is closed.
+type Wait = Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>;
+
+/// A value that callers wait on.
+struct Awaited<T> {
+    value: Arc<T>,
+    waits: Vec<Weak<Wait>>,
+}
 
 impl<T> Awaited<T> {
     fn new(value: T) -> Self {
-        Self(Owned::new((Arc::new(value), Vec::new())))
+        Self { value: Arc::new(value), waits: Vec::new() }
     }
 
-    fn get(&self) -> Result<Option<Arc<T>>> {
-        Ok(self.0.lock()?.as_ref().map(|(value, _)| Arc::clone(value)))
-    }
-
-    fn close(&self) -> Result<Option<Arc<T>>> {
-        Ok(self.0.take()?.map(|(value, _)| value))
+    /// Ends all waits, and returns the value.
+    fn close(self) -> T {
+        for wait in self.waits.iter().filter_map(Weak::upgrade) {
+            drop(lock(&wait).take());
+        }
+        Arc::into_inner(self.value).expect("only the waits share the value")
     }
 
     /// Returns a call that runs `wait`, or that ends with `closed` once the value is closed.
     fn wait<R: for<'py> IntoPyObject<'py> + Send + 'static, F>(
-        &self,
+        awaited: &mut Option<Self>,
         closed: Result<R>,
         wait: impl FnOnce(Arc<T>) -> F,
-    ) -> Result<Call>
+    ) -> Call
     where
         F: Future<Output = Result<R>> + Send + 'static,
     {
-        let (sender, mut closing) = oneshot::channel();
-        let wait = self.0.lock()?.as_mut().map(|(value, waiters)| {
-            waiters.retain(|waiter| !waiter.is_canceled());
-            waiters.push(sender);
-            wait(Arc::clone(value))
+        let Some(Self { value, waits }) = awaited else { return Call::new(async { closed }) };
+        let (sender, mut result) = oneshot::channel();
+        let wait = wait(Arc::clone(value));
+        let wait: Arc<Wait> =
+            Arc::new(Mutex::new(Some(Box::pin(async { drop(sender.send(wait.await)) }))));
+        waits.retain(|wait| wait.strong_count() > 0);
+        waits.push(Arc::downgrade(&wait));
+        let outcome = poll_fn(move |context| {
+            lock(&wait).take_if(|wait| wait.as_mut().poll(context).is_ready());
+            Pin::new(&mut result).poll(context)
         });
-        Ok(Call::new(async move {
-            let Some(wait) = wait else { return closed };
-            let mut wait = pin!(wait);
-            let first = poll_fn(|context| match Pin::new(&mut closing).poll(context) {
-                Poll::Ready(_) => Poll::Ready(None),
-                Poll::Pending => wait.as_mut().poll(context).map(Some),
-            });
-            first.await.unwrap_or(closed)
-        }))
+        Call::new(async { outcome.await.unwrap_or(closed) })
     }
 }
 
 #[pyclass(frozen, module = "kvstore._native")]
 pub(crate) struct Lock {
-    held: Awaited<(AsyncLock, AsyncClient)>,
+    held: Owned<Awaited<AsyncLock>>,
+    #[pyo3(get)]
+    family: u64,
     #[pyo3(get)]
     token: u64,
     #[pyo3(get)]
@@ -76,227 +79,117 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn new(lock: AsyncLock, client: AsyncClient) -> Self {
+    pub(crate) fn new(lock: AsyncLock, family: u64) -> Self {
         Self {
+            family,
             token: lock.token().0,
             key: Data(lock.key().clone()),
             lease: lock.lease().0,
             condition: Compare(lock.held_condition()),
-            held: Awaited::new((lock, client)),
+            held: Owned::new(Awaited::new(lock)),
         }
     }
 }
 
 #[pymethods]
 impl Lock {
-    fn is_lost(&self) -> Result<bool> {
-        Ok(self.held.get()?.is_none_or(|held| held.0.is_lost()))
+    fn has_ended(&self) -> Result<bool> {
+        Ok(self.held.lock()?.as_ref().is_none_or(|held| held.value.is_lost()))
     }
 
     fn wait_lost(&self, timeout: Option<Seconds>) -> Result<Call> {
-        self.held
-            .wait(Ok(true), |held| async move { Ok(held.0.wait_lost(or_forever(timeout)).await) })
-    }
-
-    /// Keeps the destructor from releasing the lock.
-    fn leak(&self) -> Result<()> {
-        self.held.get().map(mem::forget)
+        Ok(Awaited::wait(&mut *self.held.lock()?, Ok(true), |lock| async move {
+            Ok(lock.wait_lost(or_forever(timeout)).await)
+        }))
     }
 
     fn close(&self) -> Result<Call> {
-        let Some(held) = self.held.close()? else { return Ok(Call::done()) };
-        Ok(Call::new(async move {
-            if let Some(loss) = held.0.loss() {
-                return Err(Failure::Other("lock_lost", format!("lock lost: {loss}")));
+        let Some(lock) = self.held.take()?.map(Awaited::close) else { return Ok(Call::done()) };
+        Ok(Call::new(async {
+            match (lock.loss(), lock.release().await) {
+                (Some(loss), Err(Error::LockLost)) => {
+                    Err(Failure::Other("lock_lost", format!("lock lost: {loss}")))
+                }
+                (_, released) => Ok(released.map(|()| NONE)?),
             }
-            match Arc::try_unwrap(held) {
-                Ok((lock, _)) => lock.release().await?,
-                // Another caller has not left `wait_lost` yet.
-                Err(held) => match held.1.revoke_lease(held.0.lease()).await {
-                    Err(Error::Store(StoreError::LeaseNotFound(_))) => Err(Error::LockLost)?,
-                    result => result?.value,
-                },
-            }
-            Ok(NONE)
         }))
     }
 }
 
 #[pyclass(frozen, module = "kvstore._native")]
 pub(crate) struct Lease {
-    held: Awaited<(AsyncLease, AsyncClient)>,
+    held: Owned<Awaited<AsyncLease>>,
+    #[pyo3(get)]
+    family: u64,
     #[pyo3(get)]
     id: i64,
 }
 
 impl Lease {
-    pub(crate) fn new(lease: AsyncLease, client: AsyncClient) -> Self {
-        Self { id: lease.id().0, held: Awaited::new((lease, client)) }
+    pub(crate) fn new(lease: AsyncLease, family: u64) -> Self {
+        Self { family, id: lease.id().0, held: Owned::new(Awaited::new(lease)) }
     }
 }
 
 #[pymethods]
 impl Lease {
-    fn wait_lost(&self, timeout: Option<Seconds>) -> Result<Call> {
-        self.held
-            .wait(Ok(true), |held| async move { Ok(held.0.wait_lost(or_forever(timeout)).await) })
+    fn has_ended(&self) -> Result<bool> {
+        Ok(self.held.lock()?.as_ref().is_none_or(|held| {
+            let ended = pin!(held.value.wait_ended(Duration::ZERO));
+            ended.poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(true)
+        }))
     }
 
-    /// Keeps the destructor from revoking the lease.
-    fn leak(&self) -> Result<()> {
-        self.held.get().map(mem::forget)
+    fn wait_lost(&self, timeout: Option<Seconds>) -> Result<Call> {
+        Ok(Awaited::wait(&mut *self.held.lock()?, Ok(true), |lease| async move {
+            Ok(lease.wait_lost(or_forever(timeout)).await)
+        }))
     }
 
     fn close(&self) -> Result<Call> {
-        let Some(held) = self.held.close()? else { return Ok(Call::done()) };
-        Ok(Call::new(async move {
-            match Arc::try_unwrap(held) {
-                Ok((lease, _)) => lease.revoke().await?,
-                // Another caller has not left `wait_lost` yet.
-                Err(held) => held.1.revoke_lease(held.0.id()).await?.value,
-            }
-            Ok(NONE)
-        }))
+        let Some(lease) = self.held.take()?.map(Awaited::close) else { return Ok(Call::done()) };
+        Ok(Call::new(async { Ok(lease.revoke().await.map(|()| NONE)?) }))
     }
 }
 
 #[pyclass(frozen, module = "kvstore._native")]
-pub(crate) struct Mirror(Awaited<AsyncMirror>);
+pub(crate) struct Mirror(Owned<Awaited<AsyncMirror>>);
 
 impl Mirror {
     pub(crate) fn new(mirror: AsyncMirror) -> Self {
-        Self(Awaited::new(mirror))
+        Self(Owned::new(Awaited::new(mirror)))
     }
 
-    fn get(&self) -> Result<Arc<AsyncMirror>> {
-        self.0.get()?.ok_or_else(Failure::closed)
+    fn lock(&self) -> Result<MutexGuard<'_, Option<Awaited<AsyncMirror>>>> {
+        self.0.lock_or_replace(|inherited| Ok(Awaited::new(mirror_in_child(&inherited.value)?)))
     }
 }
 
 #[pymethods]
 impl Mirror {
     fn snapshot(&self) -> Result<Snapshot> {
-        Ok(Snapshot(self.get()?.snapshot()?))
+        Ok(Snapshot(self.lock()?.as_ref().ok_or_else(Failure::closed)?.value.snapshot()?))
     }
 
     fn is_connected(&self) -> Result<bool> {
-        Ok(self.get()?.is_connected())
+        Ok(self.lock()?.as_ref().ok_or_else(Failure::closed)?.value.is_connected())
     }
 
     fn wait_for_revision(&self, revision: u64) -> Result<Call> {
-        self.0.wait(Err(Failure::closed()), |mirror| async move {
+        Ok(Awaited::wait(&mut *self.lock()?, Err(Failure::closed()), |mirror| async move {
             Ok(Snapshot(mirror.wait_for_revision(Revision(revision)).await?))
-        })
+        }))
     }
 
     fn wait_for_change(&self, seen: &Snapshot, timeout: Option<Seconds>) -> Result<Call> {
         let seen = seen.0.clone();
-        self.0.wait(Err(Failure::closed()), |mirror| async move {
+        Ok(Awaited::wait(&mut *self.lock()?, Err(Failure::closed()), |mirror| async move {
             Ok(mirror.wait_for_change(&seen, or_forever(timeout)).await?.map(Snapshot))
-        })
-    }
-
-    fn close(&self) -> Result<Call> {
-        self.0.close().map(|_| Call::done())
-    }
-}
-
-/// A stream of the client.
-pub(crate) enum Source {
-    Changes(AsyncWatcher),
-    Leaders(AsyncObserver),
-    Pages(AsyncScan),
-}
-
-#[derive(IntoPyObject)]
-enum Batch {
-    Changes(Vec<Changes>),
-    Leaders(Vec<Option<KeyValue>>),
-    Pairs(Vec<KeyValue>),
-}
-
-impl Source {
-    /// Returns the next items, or `None` at the end. Only a watch has a `timeout`.
-    async fn next(&mut self, timeout: Duration) -> Result<Option<Batch>> {
-        Ok(match self {
-            Self::Changes(watcher) => {
-                let changes = watcher.next_timeout(timeout).await?;
-                Some(Batch::Changes(changes.into_iter().map(Changes::from).collect()))
-            }
-            Self::Leaders(observer) => {
-                let change = observer.next_change().await.transpose()?;
-                change.map(|leader| Batch::Leaders(vec![leader.map(KeyValue::from)]))
-            }
-            Self::Pages(scan) => {
-                scan.next().await.transpose()?.map(|page| Batch::Pairs(pairs(page.value.pairs)))
-            }
-        })
-    }
-}
-
-/// A stream that one caller at a time reads, and that any caller can close.
-#[pyclass(frozen, generic, module = "kvstore._native")]
-pub(crate) struct Items(Arc<Owned<Slot>>);
-
-enum Slot {
-    Idle(Source),
-    /// A [`Reader`] has the source, and this waker.
-    Lent(Waker),
-}
-
-/// Returns the source to its slot, even if the call is cancelled.
-struct Reader(Arc<Owned<Slot>>, Option<Source>);
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        if let Ok(mut slot) = self.0.lock()
-            && slot.is_some()
-        {
-            *slot = self.1.take().map(Slot::Idle);
-        }
-    }
-}
-
-impl Items {
-    pub(crate) fn new(source: Source) -> Self {
-        Self(Arc::new(Owned::new(Slot::Idle(source))))
-    }
-}
-
-#[pymethods]
-impl Items {
-    fn next(&self, timeout: Option<Seconds>) -> Result<Call> {
-        let shared = Arc::clone(&self.0);
-        let source = match shared.lock()?.as_mut() {
-            None => return Ok(Call::done()),
-            Some(Slot::Lent(_)) => {
-                return Err(Failure::invalid(
-                    "another caller is reading this stream: open your own",
-                ));
-            }
-            Some(slot) => mem::replace(slot, Slot::Lent(Waker::noop().clone())),
-        };
-        let Slot::Idle(source) = source else { unreachable!("a lent slot is rejected above") };
-        let reader = Reader(Arc::clone(&shared), Some(source));
-        Ok(Call::new(async move {
-            let mut reader = reader;
-            let source = reader.1.as_mut().expect("only the destructor takes the source");
-            let mut next = pin!(source.next(or_forever(timeout)));
-            poll_fn(|context| {
-                match shared.lock()?.as_mut() {
-                    Some(slot) => *slot = Slot::Lent(context.waker().clone()),
-                    None => return Poll::Ready(Ok(None)),
-                }
-                next.as_mut().poll(context)
-            })
-            .await
         }))
     }
 
     fn close(&self) -> Result<Call> {
-        if let Some(Slot::Lent(waker)) = self.0.take()? {
-            waker.wake();
-        }
+        drop(self.lock()?.take().map(Awaited::close));
         Ok(Call::done())
     }
 }

@@ -1,10 +1,10 @@
 //! The native module of the Python package, `kvstore._native`.
 //!
 //! Each operation returns a `Call`, which holds a future of the Rust client. Python's side either
-//! blocks on it or lets asyncio poll it, so no operation is written twice.
+//! blocks on it or lets an event loop poll it, so no operation is written twice.
 //!
-//! Only Python's own threads poll those futures. The threads of clients and nodes reach Python
-//! through sockets that never block, and so never wait for the GIL.
+//! Only Python's own threads poll those futures. The threads of clients and nodes only wake
+//! them, and so never wait for the GIL.
 
 #![cfg(feature = "module")]
 
@@ -15,6 +15,8 @@ mod handles;
 mod logging;
 mod node;
 mod owned;
+mod streams;
+mod txn;
 mod update;
 mod values;
 
@@ -24,10 +26,12 @@ mod _native {
     use crate::{
         call::{Call, Wakeups},
         client::Client,
-        handles::{Items, Lease, Lock, Mirror},
-        logging::log_descriptor,
+        handles::{Lease, Lock, Mirror},
+        logging::{enable_log, end_log, read_log},
         node::{Cluster, Node},
+        streams::Items,
+        txn::{Compare, Op, Txn, TxnResult},
         update::Question,
-        values::{Changes, Compare, Event, KeyValue, Op, Snapshot, Txn, TxnResult},
+        values::{Changes, Event, KeyValue, Snapshot},
     };
 }

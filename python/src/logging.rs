@@ -1,15 +1,67 @@
-//! Sends each log record to Python as one datagram.
+//! Queues each log record for a thread of Python.
 
-use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::net::UnixDatagram;
-use std::sync::OnceLock;
+use std::future::poll_fn;
+use std::sync::{Mutex, OnceLock};
+use std::task::{Poll, Waker};
+use std::{mem, process};
 
 use log::{Level, Log, Metadata, Record};
 use pyo3::prelude::*;
 
-/// Each process replaces this socket with one of its own that never blocks. A queue would need a
-/// lock, which another thread may hold at a `fork`.
-static SOCKET: OnceLock<UnixDatagram> = OnceLock::new();
+use crate::call::Call;
+use crate::errors::in_python_terms;
+use crate::owned::lock;
+
+/// If Python is this many records behind, losing one is better than stalling a node.
+const MAX_RECORDS: usize = 4_096;
+
+static FIRST: OnceLock<Box<Queue>> = OnceLock::new();
+
+/// The records of one process. The child of a fork appends a queue of its own, because another thread
+/// may have held the parent's lock.
+struct Queue {
+    process: u32,
+    state: Mutex<State>,
+    of_child: OnceLock<Box<Queue>>,
+}
+
+#[derive(Default)]
+struct State {
+    records: Vec<(u8, String)>,
+    reader: Option<Waker>,
+    has_ended: bool,
+}
+
+impl Queue {
+    /// Returns the place of this process's queue, which is empty until it is first needed.
+    fn place() -> &'static OnceLock<Box<Self>> {
+        let mut place = &FIRST;
+        while let Some(inherited) = place.get().filter(|queue| queue.process != process::id()) {
+            place = &inherited.of_child;
+        }
+        place
+    }
+
+    /// Returns this process's queue. The caller has the GIL, so no fork interrupts its creation.
+    fn own(_: Python<'_>) -> &'static Self {
+        Self::place().get_or_init(|| {
+            Box::new(Self {
+                process: process::id(),
+                state: Mutex::default(),
+                of_child: OnceLock::new(),
+            })
+        })
+    }
+
+    /// Changes the state, and wakes the reader.
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = lock(&self.state);
+        change(&mut state);
+        let reader = state.reader.take();
+        drop(state);
+        reader.into_iter().for_each(Waker::wake);
+    }
+}
 
 /// Returns the number that Python's module `logging` has for `level`.
 fn number(level: Level) -> u8 {
@@ -30,20 +82,43 @@ impl Log for Logger {
     }
 
     fn log(&self, record: &Record<'_>) {
-        let line = format!("{} {}", number(record.level()), record.args());
-        // If Python is far behind, losing a record is better than stalling a node.
-        _ = SOCKET.get().map(|socket| socket.send(line.as_bytes()));
+        let Some(queue) = Queue::place().get() else { return };
+        let record = (number(record.level()), in_python_terms(record.args().to_string()));
+        queue.change(|state| {
+            if state.records.len() < MAX_RECORDS {
+                state.records.push(record);
+            }
+        });
     }
 
     fn flush(&self) {}
 }
 
-/// Enables the records of at least `level`, and returns the descriptor to which they are sent.
+/// Enables the records of at least `level`.
 #[pyfunction]
-pub(crate) fn log_descriptor(level: i64) -> PyResult<RawFd> {
-    let socket = UnixDatagram::unbound()?;
+pub(crate) fn enable_log(py: Python<'_>, level: i64) {
+    Queue::own(py);
     _ = log::set_logger(&Logger);
     let lowest = Level::iter().take_while(|it| i64::from(number(*it)) >= level).last();
     log::set_max_level(lowest.map_or(log::LevelFilter::Off, |it| it.to_level_filter()));
-    Ok(SOCKET.get_or_init(|| socket).as_raw_fd())
+}
+
+/// Returns a call that waits for the next records. It returns none once the log has ended.
+#[pyfunction]
+pub(crate) fn read_log(py: Python<'_>) -> Call {
+    let queue = Queue::own(py);
+    Call::new(poll_fn(|context| {
+        let mut state = lock(&queue.state);
+        if state.records.is_empty() && !state.has_ended {
+            state.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(mem::take(&mut state.records)))
+    }))
+}
+
+/// Lets the reader end after the last records.
+#[pyfunction]
+pub(crate) fn end_log(py: Python<'_>) {
+    Queue::own(py).change(|state| state.has_ended = true);
 }

@@ -27,9 +27,10 @@ impl Node {
         listen: Option<String>,
         join: bool,
         tls: Option<(PathBuf, PathBuf, PathBuf)>,
-        root_password_file: Option<PathBuf>,
-        insecure: bool,
+        access: (Option<PathBuf>, bool, bool),
+        memory_budget: Option<u64>,
     ) -> Call {
+        let (root_password_file, reset_root_password, insecure) = access;
         let mut options = NodeOptions::new(directory);
         if let Some((id, members)) = members {
             options = options.with_members(id, members);
@@ -45,6 +46,12 @@ impl Node {
         }
         if let Some(path) = root_password_file {
             options = options.with_root_password_file(path);
+        }
+        if reset_root_password {
+            options = options.with_root_password_reset();
+        }
+        if let Some(bytes) = memory_budget {
+            options = options.with_memory_budget(bytes);
         }
         if insecure {
             options = options.with_insecure();

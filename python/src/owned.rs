@@ -1,5 +1,6 @@
 //! Keeps the children of a `fork` away from their parent's objects.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{mem, process};
 
@@ -8,24 +9,39 @@ use crate::errors::{Failure, Result};
 /// A value that Python can close, and that only the process which created it uses or drops.
 ///
 /// A child has none of the threads behind the value, but shares its sockets. Its destructor could
-/// therefore hang, or release the parent's locks.
+/// therefore hang, release the parent's locks, or close a descriptor whose number the child has reused.
 pub(crate) struct Owned<T> {
-    process: u32,
+    process: AtomicU32,
+    /// Only a thread that has the GIL locks this, so it is never locked at a fork.
     value: Mutex<Option<T>>,
 }
 
 impl<T> Owned<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { process: process::id(), value: Mutex::new(Some(value)) }
+        Self { process: process::id().into(), value: Mutex::new(Some(value)) }
     }
 
     /// Locks the value, which is `None` once it is closed. No Python code may run under this lock.
     pub(crate) fn lock(&self) -> Result<MutexGuard<'_, Option<T>>> {
-        if self.process != process::id() {
+        self.lock_or_replace(|_| {
             let message = "this object was created before a fork: create a new one in the child";
-            return Err(Failure::Other("forked", message.to_owned()));
+            Err(Failure::Other("forked", message.to_owned()))
+        })
+    }
+
+    /// Locks the value like [`lock`](Self::lock), after replacing an inherited one by the result of
+    /// `replace`.
+    pub(crate) fn lock_or_replace(
+        &self,
+        replace: impl FnOnce(&T) -> Result<T>,
+    ) -> Result<MutexGuard<'_, Option<T>>> {
+        let mut value = lock(&self.value);
+        if self.process.load(Relaxed) != process::id() {
+            let own = value.as_ref().map(replace).transpose()?;
+            mem::forget(mem::replace(&mut *value, own));
+            self.process.store(process::id(), Relaxed);
         }
-        Ok(self.value.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(value)
     }
 
     pub(crate) fn take(&self) -> Result<Option<T>> {
@@ -42,8 +58,13 @@ impl<T> Owned<T> {
 
 impl<T> Drop for Owned<T> {
     fn drop(&mut self) {
-        if self.process != process::id() {
+        if *self.process.get_mut() != process::id() {
             mem::forget(mem::take(&mut self.value));
         }
     }
+}
+
+/// Locks `mutex`, even after a panic. PyO3 has turned that panic into an exception.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

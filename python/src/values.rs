@@ -3,13 +3,13 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kvstore::client::{self as rust, Bytes, KeyRange, LeaseId, Relation, Revision};
+use kvstore::client::{self as rust, Bytes, KeyRange, LeaseId, Revision};
 use pyo3::exceptions::{PyKeyError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDelta, PyIterator, PyList, PyString};
 
 /// A key or a value. It comes from `bytes`, or from `str` as UTF-8, and becomes `bytes`.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Hash)]
 pub(crate) struct Data(pub(crate) Bytes);
 
 impl FromPyObject<'_, '_> for Data {
@@ -76,9 +76,20 @@ pub(crate) fn or_forever(timeout: Option<Seconds>) -> Duration {
     timeout.map_or(Duration::MAX, |timeout| timeout.0)
 }
 
+/// The result of `__reduce__`: the function that restores an object, and its arguments.
+pub(crate) type Reduced<'py, A> = PyResult<(Bound<'py, PyAny>, A)>;
+
+/// Tells `pickle` and `copy` to restore a `T` by calling its static method `_restore`.
+pub(crate) fn reduce<T: pyo3::PyTypeInfo, A>(py: Python<'_>, arguments: A) -> Reduced<'_, A> {
+    Ok((py.get_type::<T>().getattr("_restore")?, arguments))
+}
+
+/// The key, the value, both revisions, the version and the lease of a [`KeyValue`].
+type PairFields = (Data, Data, u64, u64, u64, Option<i64>);
+
 /// A key with its value and its revisions.
-#[pyclass(frozen, get_all, eq, module = "kvstore")]
-#[derive(Clone, PartialEq)]
+#[pyclass(frozen, get_all, eq, hash, from_py_object, module = "kvstore")]
+#[derive(Clone, PartialEq, Hash)]
 pub(crate) struct KeyValue {
     /// The key.
     key: Data,
@@ -107,8 +118,29 @@ impl From<rust::KeyValue> for KeyValue {
     }
 }
 
+impl From<KeyValue> for rust::KeyValue {
+    fn from(pair: KeyValue) -> Self {
+        Self::new(pair.key.0, pair.value.0)
+            .with_create_revision(Revision(pair.create_revision))
+            .with_mod_revision(Revision(pair.mod_revision))
+            .with_version(pair.version)
+            .with_lease(pair.lease.map_or(LeaseId::NONE, LeaseId))
+    }
+}
+
 #[pymethods]
 impl KeyValue {
+    fn __reduce__<'py>(&self, py: Python<'py>) -> Reduced<'py, (PairFields,)> {
+        let Self { key, value, create_revision, mod_revision, version, lease } = self.clone();
+        reduce::<Self, _>(py, ((key, value, create_revision, mod_revision, version, lease),))
+    }
+
+    #[staticmethod]
+    fn _restore(fields: PairFields) -> Self {
+        let (key, value, create_revision, mod_revision, version, lease) = fields;
+        Self { key, value, create_revision, mod_revision, version, lease }
+    }
+
     fn __repr__(&self) -> String {
         let (key, value) = (&self.key.0, &self.value.0);
         format!("KeyValue(key={key:?}, value={value:?}, mod_revision={})", self.mod_revision)
@@ -120,8 +152,8 @@ pub(crate) fn pairs(pairs: Vec<rust::KeyValue>) -> Vec<KeyValue> {
 }
 
 /// A change to one key.
-#[pyclass(frozen, get_all, module = "kvstore")]
-#[derive(Clone)]
+#[pyclass(frozen, get_all, eq, hash, from_py_object, module = "kvstore")]
+#[derive(Clone, PartialEq, Hash)]
 pub(crate) struct Event {
     /// The key.
     key: Data,
@@ -133,6 +165,18 @@ pub(crate) struct Event {
 
 #[pymethods]
 impl Event {
+    fn __reduce__<'py>(
+        &self,
+        py: Python<'py>,
+    ) -> Reduced<'py, (Data, Option<Data>, Option<KeyValue>)> {
+        reduce::<Self, _>(py, (self.key.clone(), self.value.clone(), self.previous.clone()))
+    }
+
+    #[staticmethod]
+    fn _restore(key: Data, value: Option<Data>, previous: Option<KeyValue>) -> Self {
+        Self { key, value, previous }
+    }
+
     fn __repr__(&self) -> String {
         let value = self.value.as_ref().map_or("None".to_owned(), |it| format!("{:?}", it.0));
         format!("Event(key={:?}, value={value})", self.key.0)
@@ -140,7 +184,8 @@ impl Event {
 }
 
 /// The changes of one revision, which happened atomically.
-#[pyclass(frozen, get_all, module = "kvstore")]
+#[pyclass(frozen, get_all, eq, hash, module = "kvstore")]
+#[derive(PartialEq, Hash)]
 pub(crate) struct Changes {
     /// The revision. To resume after it, watch from the next one.
     revision: u64,
@@ -150,6 +195,15 @@ pub(crate) struct Changes {
 
 #[pymethods]
 impl Changes {
+    fn __reduce__<'py>(&self, py: Python<'py>) -> Reduced<'py, (u64, Vec<Event>)> {
+        reduce::<Self, _>(py, (self.revision, self.events.clone()))
+    }
+
+    #[staticmethod]
+    fn _restore(revision: u64, events: Vec<Event>) -> Self {
+        Self { revision, events }
+    }
+
     fn __repr__(&self) -> String {
         let events: Vec<_> = self.events.iter().map(Event::__repr__).collect();
         format!("Changes(revision={}, events=[{}])", self.revision, events.join(", "))
@@ -191,6 +245,17 @@ impl Snapshot {
         self.0.get(key).map(|pair| PyBytes::new(py, &pair.value).into_any()).or(default)
     }
 
+    /// Return the value of `key` decoded from UTF-8, or `default` if it does not exist.
+    #[pyo3(signature = (key, default = None))]
+    fn get_text<'py>(
+        &self,
+        py: Python<'py>,
+        key: Data,
+        default: Option<Bound<'py, PyAny>>,
+    ) -> crate::errors::Result<Option<Bound<'py, PyAny>>> {
+        Ok(self.0.get_text(key)?.map(|text| PyString::new(py, text).into_any()).or(default))
+    }
+
     /// Return all keys in order, each with its value.
     fn items(&self) -> Vec<(Data, Data)> {
         self.0.pairs().map(|pair| (Data(pair.key.clone()), Data(pair.value.clone()))).collect()
@@ -204,6 +269,18 @@ impl Snapshot {
     /// Return all keys in order, with their values and revisions.
     fn pairs(&self) -> Vec<KeyValue> {
         pairs(self.0.pairs().cloned().collect())
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> Reduced<'py, (Vec<KeyValue>, (u64, u64))> {
+        reduce::<Self, _>(py, (self.pairs(), self.0.position()))
+    }
+
+    #[staticmethod]
+    fn _restore(pairs: Vec<KeyValue>, position: (u64, u64)) -> Self {
+        Self(rust::MirrorSnapshot::from_parts(
+            pairs.into_iter().map(Into::into).collect(),
+            position,
+        ))
     }
 
     fn __getitem__(&self, key: Data) -> PyResult<Data> {
@@ -221,148 +298,5 @@ impl Snapshot {
 
     fn __iter__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyIterator>> {
         PyList::new(py, self.keys())?.try_iter()
-    }
-}
-
-/// A condition of a transaction. Its relation is "==", "!=", "<" or ">".
-#[pyclass(frozen, from_py_object, module = "kvstore")]
-#[derive(Clone)]
-pub(crate) struct Compare(pub(crate) rust::Compare);
-
-fn parse(relation: &str) -> PyResult<Relation> {
-    match relation {
-        "==" => Ok(Relation::Equal),
-        "!=" => Ok(Relation::NotEqual),
-        "<" => Ok(Relation::Less),
-        ">" => Ok(Relation::Greater),
-        _ => Err(PyValueError::new_err(format!("{relation:?} is no relation: use ==, !=, < or >"))),
-    }
-}
-
-#[pymethods]
-impl Compare {
-    /// Compare the key's value, byte by byte.
-    #[staticmethod]
-    fn value(key: Data, relation: &str, value: Data) -> PyResult<Self> {
-        Ok(Self(rust::Compare::value(key.0, parse(relation)?, value.0)))
-    }
-
-    /// Compare the decimal number in the key.
-    #[staticmethod]
-    fn number(key: Data, relation: &str, number: i64) -> PyResult<Self> {
-        Ok(Self(rust::Compare::number(key.0, parse(relation)?, number)))
-    }
-
-    /// Compare the key's version, which is 0 if it does not exist.
-    #[staticmethod]
-    fn version(key: Data, relation: &str, version: u64) -> PyResult<Self> {
-        Ok(Self(rust::Compare::version(key.0, parse(relation)?, version)))
-    }
-
-    /// Compare the revision that created the key.
-    #[staticmethod]
-    fn created(key: Data, relation: &str, revision: u64) -> PyResult<Self> {
-        Ok(Self(rust::Compare::create(key.0, parse(relation)?, Revision(revision))))
-    }
-
-    /// Compare the revision that last changed the key.
-    #[staticmethod]
-    fn modified(key: Data, relation: &str, revision: u64) -> PyResult<Self> {
-        Ok(Self(rust::Compare::modified(key.0, parse(relation)?, Revision(revision))))
-    }
-
-    /// Compare the id of the key's lease, which is 0 if it has none.
-    #[staticmethod]
-    fn lease(key: Data, relation: &str, lease: i64) -> PyResult<Self> {
-        Ok(Self(rust::Compare::lease(key.0, parse(relation)?, LeaseId(lease))))
-    }
-}
-
-/// An operation in a transaction.
-#[pyclass(frozen, from_py_object, module = "kvstore")]
-#[derive(Clone)]
-pub(crate) struct Op(rust::Op);
-
-#[pymethods]
-impl Op {
-    /// Read a key, or all keys with a prefix. The result is a list of KeyValue.
-    #[staticmethod]
-    #[pyo3(signature = (key, *, prefix=false))]
-    fn get(key: Data, prefix: bool) -> Self {
-        Self(rust::Range::new(key.keys(prefix)).into())
-    }
-
-    /// Set a key, which ends with the lease of that id if there is one. The result is None.
-    #[staticmethod]
-    #[pyo3(signature = (key, value, *, lease=None))]
-    fn put(key: Data, value: Data, lease: Option<i64>) -> Self {
-        Self(rust::Put::new(key, value.0).with_lease(lease.map_or(LeaseId::NONE, LeaseId)).into())
-    }
-
-    /// Delete a key, or all keys with a prefix. The result is the number of deleted keys.
-    #[staticmethod]
-    #[pyo3(signature = (key, *, prefix=false))]
-    fn delete(key: Data, prefix: bool) -> Self {
-        Self(rust::DeleteRange::new(key.keys(prefix)).into())
-    }
-
-    /// Run a nested transaction. The result is a TxnResult.
-    #[staticmethod]
-    fn txn(txn: Txn) -> Self {
-        Self(txn.0.into())
-    }
-}
-
-/// A transaction. Atomically, it runs `then` if all of `when` is true, and else `otherwise`.
-#[pyclass(frozen, from_py_object, module = "kvstore")]
-#[derive(Clone)]
-pub(crate) struct Txn(pub(crate) rust::Txn);
-
-#[pymethods]
-impl Txn {
-    #[new]
-    #[pyo3(signature = (*, when=Vec::new(), then=Vec::new(), otherwise=Vec::new()))]
-    fn new(when: Vec<Compare>, then: Vec<Op>, otherwise: Vec<Op>) -> Self {
-        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| op.0).collect();
-        Self(rust::Txn::new(when.into_iter().map(|it| it.0).collect(), ops(then), ops(otherwise)))
-    }
-}
-
-/// The result of a transaction. It is true if the conditions were.
-#[pyclass(frozen, get_all, module = "kvstore")]
-#[derive(Clone)]
-pub(crate) struct TxnResult {
-    /// Whether all conditions were true.
-    succeeded: bool,
-    /// The store's revision after the transaction.
-    revision: u64,
-    /// The result of each operation of the branch that ran.
-    results: Vec<Option<OpResult>>,
-}
-
-#[derive(Clone, IntoPyObject)]
-enum OpResult {
-    Pairs(Vec<KeyValue>),
-    Deleted(u64),
-    Txn(TxnResult),
-}
-
-impl TxnResult {
-    pub(crate) fn new(result: rust::TxnResult, revision: Revision) -> Self {
-        let convert = |result| match result {
-            rust::OpResult::Range(range) => Some(OpResult::Pairs(pairs(range.pairs))),
-            rust::OpResult::Put { .. } => None,
-            rust::OpResult::Delete { deleted, .. } => Some(OpResult::Deleted(deleted)),
-            rust::OpResult::Txn(nested) => Some(OpResult::Txn(Self::new(nested, revision))),
-        };
-        let results = result.results.into_iter().map(convert).collect();
-        Self { succeeded: result.succeeded, revision: revision.0, results }
-    }
-}
-
-#[pymethods]
-impl TxnResult {
-    fn __bool__(&self) -> bool {
-        self.succeeded
     }
 }

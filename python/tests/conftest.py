@@ -6,8 +6,9 @@ import socket
 import subprocess
 import sys
 import textwrap
+import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ import kvstore
 
 # Only a test that fails waits this long.
 PATIENCE = 60
+ROOT = Path(__file__).parents[2]
+KV_CLIENT = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/kv_client"
 PRELUDE = "import asyncio, kvstore, os, signal, sys, threading, time\n"
 
 
@@ -29,6 +32,18 @@ def free_address() -> str:
                 continue
             return f"127.0.0.1:{port}"
     raise AssertionError("no port is free")
+
+
+def wait_until(is_true: Callable[[], object]) -> None:
+    end = time.monotonic() + PATIENCE
+    while not is_true():
+        assert time.monotonic() < end, "the condition has not become true"
+        time.sleep(0.01)
+
+
+def queue_of(client: kvstore.Client, lock: str) -> list[kvstore.KeyValue]:
+    """Return the contenders for `lock`, oldest first."""
+    return sorted(client.scan(f"{lock}/"), key=lambda pair: pair.create_revision)
 
 
 class Program:

@@ -1,19 +1,23 @@
 """What each call does, in both clients."""
 
 import asyncio
+import copy
 import inspect
 import logging
 import pickle
 import queue
+import re
 import subprocess
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from logging.handlers import QueueHandler
 from pathlib import Path
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
-from conftest import PATIENCE, Servers
+from conftest import PATIENCE, ROOT, Servers, wait_until
 
 import kvstore
 from kvstore import Client, Compare, Op, Txn
@@ -95,6 +99,7 @@ def test_mirror(client: Client, key: str) -> None:
         assert (len(before), list(after), after[key]) == (0, [key.encode()], b"1")
         assert dict(after) == dict(after.items()) == {key.encode(): b"1"}
         assert (after.get(key, 0), before.get(key, 0), before.get(key)) == (b"1", 0, None)
+        assert (after.get_text(key), before.get_text(key, "none")) == ("1", "none")
         assert mirror.wait_for_change(before, PATIENCE)
         assert mirror.wait_for_change(after, 0) is None
 
@@ -143,6 +148,81 @@ def test_asyncio(servers: Servers, key: str) -> None:
             assert (await mirror.wait_for_revision(await client.put(key, "x")))[key] == b"x"
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["watch", "next", "scan"])
+def test_backlog_lets_other_tasks_run(
+    servers: Servers, client: Client, key: str, kind: str
+) -> None:
+    first, *_ = [client.put(f"{key}/{n}", "") for n in range(20)]
+
+    async def main() -> None:
+        client = kvstore.AsyncClient(servers.endpoints)
+        watch, scan = await client.watch(key, prefix=True, start=first), client.scan(key)
+        read: Any = {"watch": watch.__anext__, "next": watch.next, "scan": scan.__anext__}[kind]
+        await read()
+        for _ in range(19):
+            other = asyncio.get_running_loop().create_future()
+            other.get_loop().call_soon(other.set_result, None)
+            time.sleep(0.002)  # noqa: ASYNC251
+            await read()
+            assert other.done()
+
+    asyncio.run(main())
+
+
+def test_stream_that_has_failed_never_ends_in_silence(client: Client, key: str) -> None:
+    scan = client.scan(key, revision=2**60)
+    for _ in range(2):
+        with pytest.raises(kvstore.Error, match="in the future"):
+            next(scan)
+
+
+def test_results_and_exceptions_can_be_pickled_and_copied(client: Client, key: str) -> None:
+    def copies(original: object) -> list[Any]:
+        return [pickle.loads(pickle.dumps(original)), copy.copy(original), copy.deepcopy(original)]
+
+    client.put(key, "old")
+    watch, mirror = client.watch(key, previous=True), client.mirror(key)
+    condition, put = Compare.value(key, "!=", ""), Op.put(key, "new")
+    txn = Txn(when=[condition], then=[put, Op.txn(Txn(then=[Op.get(key)])), Op.delete(f"{key}!")])
+    result = client.txn(txn)
+    for original in result, client.get_pair(key), next(watch):
+        assert copies(original) == [original] * 3
+    snapshot = mirror.wait_for_revision(result.revision)
+    for it in copies(snapshot):
+        assert (it.revision, it.pairs()) == (snapshot.revision, snapshot.pairs())
+    for when, then in zip(copies(condition), copies(put), strict=True):
+        assert client.txn(Txn(when=[when], then=[then])).results == [None]
+
+    unknown = kvstore.OutcomeUnknown("outcome unknown")
+    unknown.write_id, unknown.txn = ("name", 1), txn
+    with client.lock(key), pytest.raises(kvstore.LockTimeout) as raised:
+        client.lock(key, wait=0)
+    for error in unknown, raised.value:
+        for it in copies(error):
+            assert (type(it), str(it), it.code) == (type(error), str(error), error.code)
+    assert all(len(client.txn(it.txn).results) == 3 for it in copies(unknown))
+
+
+def test_memory_budget_sets_the_quota(tmp_path: Path) -> None:
+    with kvstore.Node(tmp_path, memory_budget=2**30) as node:
+        wait_until(
+            lambda: re.search(rf"quota_bytes\S* {288 * 2**20}$", node.metrics(), re.MULTILINE)
+        )
+
+
+def test_messages_name_arguments_that_a_node_has(tmp_path: Path) -> None:
+    with pytest.raises(kvstore.Error, match="`join=True` needs `members`"):
+        kvstore.Node(tmp_path, join=True)
+    terms = dict(
+        re.findall(r'"`(with_\w+)`", "`(\w+)', (ROOT / "python/src/errors.rs").read_text())
+    )
+    assert set(terms.values()) <= set(inspect.signature(kvstore.Node).parameters)
+    code = "".join(re.sub(r"//.*", "", path.read_text()) for path in ROOT.glob("src/**/*.rs"))
+    # Python can neither restore a backup nor set the number of connections.
+    only_rust = {"with_max_connections", "with_revision", "with_up_to_damage"}
+    assert set(re.findall(r"`(with_\w+)`", code)) == terms.keys() | only_rust
 
 
 def test_both_clients_have_the_same_documented_calls() -> None:
@@ -205,6 +285,9 @@ def test_tls_and_users_from_the_variables(tmp_path: Path, monkeypatch: pytest.Mo
         for name, value in zip(names, values, strict=True):
             monkeypatch.setenv(f"KVSTORE_{name}", value)
         assert Client().get("colour") == b"blue"
+        inherit = "c = kvstore.Client(); os.environ.clear(); os.fork() and os._exit(os.wait()[1])"
+        code = f"import kvstore, os; {inherit}; print(c.get_text('colour'))"
+        assert subprocess.check_output([sys.executable, "-c", code], text=True) == "blue\n"
         with pytest.raises(kvstore.Error) as raised:
             Client(user="root", password="wrong").get("colour")
         assert raised.value.code == "forbidden"

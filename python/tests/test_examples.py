@@ -1,11 +1,12 @@
 """The examples of the README and the manual, and the service."""
 
 import re
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from conftest import Program, Run, Servers, free_address
+from conftest import KV_CLIENT, ROOT, Program, Run, Servers, free_address
 
 from kvstore import Client
 
@@ -14,7 +15,8 @@ PACKAGE = Path(__file__).parent.parent
 
 def examples(page: str) -> list[str]:
     text = (PACKAGE.parent / page).read_text()
-    return re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    # A test of its own runs each file that a page includes.
+    return re.findall(r"(?<!-->\n)^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
 def test_example_of_the_readme(run: Run, tmp_path: Path) -> None:
@@ -35,6 +37,21 @@ def test_examples_of_the_manual(run: Run, tmp_path: Path) -> None:
     )
     output = run(f"os.chdir('{tmp_path}')\n{program}{failover}").finish()
     assert output.splitlines() == ["b'shop/colour' b'blue'", "b'red'", "ticket 1", "order 1"]
+
+
+def test_table_of_calls_has_every_call_and_a_reason_for_each_gap() -> None:
+    text = (ROOT / "docs/reference/calls.md").read_text()
+    rows = [line.split("|")[2:6] for line in text.splitlines() if line.startswith("| ")][1:]
+    assert all(bool(gap.strip()) == (" - " in cells) for *cells, gap in rows)
+    shell, rust, python = (
+        {name for row in rows for name in re.findall(r"`(\w+)", row[column])} for column in range(3)
+    )
+    usage = subprocess.check_output([KV_CLIENT, "--help"], text=True)
+    assert shell == set(re.findall(r"^  ([a-z]+)  ", usage, re.MULTILINE)) - {"generate", "help"}
+    source = (ROOT / "crates/client/src/blocking/mod.rs").read_text()
+    settings = {"connect", "on_retryable_error", "set_member_refresh", "set_timeout", "set_tls"}
+    assert rust == set(re.findall(r"(?:pub | {8})fn (\w+)", source)) - settings
+    assert python == {name for name in dir(Client) if not name.startswith("_")}
 
 
 def test_counter_of_the_service_is_exact_through_twelve_kills(

@@ -1,9 +1,11 @@
 """A block never runs without its lock, and a cancelled call leaves nothing behind."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import PATIENCE, Servers
+from conftest import PATIENCE, Servers, queue_of, wait_until
 
 import kvstore
 from kvstore import Client
@@ -39,16 +41,105 @@ def test_loss_hides_no_other_exception(client: Client, key: str) -> None:
     assert "lock lost" in raised.value.__notes__[0]
 
 
-def test_wait_of_zero_takes_a_free_lock(client: Client, key: str) -> None:
-    with client.lock(key, wait=0), pytest.raises(kvstore.LockTimeout):
-        client.lock(key, wait=0)
-    with pytest.raises(ValueError, match="above 0 s"):
-        client.campaign(key, "address", wait=0)
+def test_lock_without_a_reference_stays_held_and_is_reported(
+    client: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert client.try_lock(key)
+    client.put(f"{key}-leased", "", lease=client.lease().id)
+    assert client.try_lock(key) is None and client.get(f"{key}-leased") == b""
+    of_lock, of_lease = caplog.messages
+    assert f"the lock '{key}' from {__file__}:" in of_lock
+    assert "the lease " in of_lease and __file__ in of_lease
 
 
-def test_dropping_a_lock_releases_it(client: Client, key: str) -> None:
-    client.lock(key, ttl=3600)
-    client.lock(key, wait=PATIENCE).close()
+def test_released_or_lost_lock_is_dropped_in_silence(
+    client: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.lock(key).release()
+    lose(client, client.lock(key))
+    assert caplog.messages == []
+
+
+def test_second_entry_raises_and_releases_nothing(client: Client, key: str) -> None:
+    with client.lock(key) as lock, ThreadPoolExecutor() as pool:
+        with pytest.raises(kvstore.Error, match="another block"):
+            pool.submit(lock.__enter__).result()
+        with pytest.raises(kvstore.Error, match="another block"), lock:
+            pytest.fail("a block is already running")
+        assert not lock.is_lost
+
+
+def test_closing_a_client_releases_only_what_is_unused(
+    servers: Servers, client: Client, key: str
+) -> None:
+    closed, names = Client(servers.endpoints), ["idle", "orphan", "block", "taken", "handed"]
+    idle = closed.with_options(timeout=PATIENCE).lock(f"{key}-idle")
+    handed = closed.lock(f"{key}-handed")
+    thread = threading.Thread(target=lambda: closed.lock(f"{key}-orphan"))
+    thread.start()
+    thread.join()
+    with ThreadPoolExecutor(1) as pool, closed.lock(f"{key}-block"):
+        taken = pool.submit(closed.lock, f"{key}-taken").result()
+        assert pool.submit(lambda: handed.token).result()
+        closed.with_options().close()
+        assert not idle.is_lost
+        closed.close()
+        assert [name for name in names if client.leader(f"{key}-{name}")] == names[2:]
+    taken.release()
+    handed.release()
+
+
+def test_closing_a_copy_ends_no_wait(client: Client, key: str) -> None:
+    copy = client.with_options(timeout=PATIENCE)
+    with ThreadPoolExecutor() as pool:
+        with client.lock(key):
+            waiter = pool.submit(copy.lock, key)
+            wait_until(lambda: len(queue_of(client, key)) == 2)
+            copy.close()
+        waiter.result().release()
+
+
+def test_acquisition_of_a_cancelled_task_is_released(servers: Servers, key: str) -> None:
+    async def main() -> None:
+        client = kvstore.AsyncClient(servers.endpoints)
+        watch = await client.watch(key, prefix=True)
+        task = asyncio.create_task(client.lock(key, ttl=3600))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        # The cluster grants the lock while this loop is blocked, so the task cannot receive it.
+        wait_until(lambda: Client(servers.endpoints).leader(key))
+        assert task.cancel()
+        assert [(await anext(watch)).events[0].value for _ in range(2)] == [b"", None]
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
+
+
+def test_queued_update_passes_on_the_first_exception(client: Client, key: str) -> None:
+    is_inside, may_end, failures = threading.Event(), threading.Event(), [TimeoutError()]
+
+    def slow(old: bytes | None) -> str:
+        is_inside.set()
+        may_end.wait()
+        return "first"
+
+    def interrupted(old: bytes | None) -> str:
+        # A time limit raises only once, so a second run would succeed.
+        if failures:
+            raise failures.pop()
+        return "second"
+
+    async def main() -> None:
+        shared = kvstore.AsyncClient._of(client._native)
+        queued = asyncio.create_task(shared.update(key, interrupted))
+        await asyncio.sleep(0.05)
+        may_end.set()
+        await queued
+
+    with ThreadPoolExecutor() as pool, pytest.raises(TimeoutError):
+        pool.submit(client.update, key, slow)
+        is_inside.wait()
+        asyncio.run(main())
+    assert client.get(key) == b"first"
 
 
 def test_exception_in_an_update_changes_nothing(client: Client, key: str) -> None:

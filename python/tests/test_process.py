@@ -5,7 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from conftest import PATIENCE, Run, free_address
+from conftest import PATIENCE, Run, free_address, queue_of, wait_until
 
 import kvstore
 from kvstore import Client
@@ -88,20 +88,19 @@ def test_node_and_lease_go_on_while_python_holds_the_gil(run: Run, tmp_path: Pat
     assert program.finish() == "b'wakes a task'"
 
 
-def test_inherited_objects_raise_and_do_nothing_when_dropped(run: Run, key: str) -> None:
+def test_inherited_locks_leases_and_watches_raise_and_do_nothing(run: Run, key: str) -> None:
     program = run(f"""
         import gc
         client = kvstore.Client()
-        lock, lease = client.lock("{key}"), client.lease()
-        watch, mirror = client.watch("{key}"), client.mirror("{key}")
+        lock, lease, watch = client.lock("{key}"), client.lease(), client.watch("{key}")
         if os.fork() == 0:
-            uses = [lambda: client.get("key"), lock.__enter__, lock.close, lease.close]
-            for use in [*uses, watch.next, mirror.snapshot]:
+            for use in [lock.__enter__, lock.close, lease.close, watch.next]:
                 try:
                     use()
                 except kvstore.Error as error:
                     print(error.code)
-            del client, lock, lease, watch, mirror, uses, use
+            client.close()
+            del client, lock, lease, watch, use
             gc.collect()
             sys.exit()
         assert os.wait()[1] == 0
@@ -109,7 +108,161 @@ def test_inherited_objects_raise_and_do_nothing_when_dropped(run: Run, key: str)
         assert client.put("{key}", "", lease=lease.id) == next(watch).revision
         lock.close()
     """)
-    assert program.finish().split() == ["forked"] * 6
+    assert program.finish().split() == ["forked"] * 4
+
+
+def test_inherited_client_and_mirror_work_in_children_and_theirs(
+    run: Run, client: Client, key: str
+) -> None:
+    program = run(f"""
+        client = kvstore.Client()
+        copy, mirror = client.with_options(timeout={PATIENCE}), client.mirror("{key}")
+        mirror.wait_for_revision(client.put("{key}-old", "kept"))
+        is_done = False
+
+        def keep_busy():
+            while not is_done:
+                client.put("{key}-busy", "")
+
+        def use(generations):
+            assert mirror.snapshot()["{key}-old"] == b"kept"
+            copy.add("{key}-count")
+            revision = client.put("{key}-child", str(os.getpid()))
+            assert mirror.wait_for_revision(revision).get_text("{key}-child") == str(os.getpid())
+            if generations:
+                fork(generations - 1)
+
+        def fork(generations):
+            if os.fork() == 0:
+                use(generations)
+                os._exit(0)
+            assert os.wait()[1] == 0
+
+        threading.Thread(target=keep_busy, daemon=True).start()
+        for _ in range(10):
+            fork(1)
+        is_done = True
+        use(0)
+    """)
+    program.finish()
+    assert client.get(f"{key}-count") == b"21"
+
+
+def test_inherited_client_keeps_its_login_and_its_cluster(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("secret")
+    address = free_address()
+    program = run(f"""
+        os.chdir("{tmp_path}")
+
+        def in_child():
+            if os.fork() == 0:
+                try:
+                    print(client.with_options(timeout=patience).get("colour"))
+                except kvstore.Error as error:
+                    print(error.code)
+                os._exit(0)
+            os.wait()
+
+        options = dict(listen="{address}", root_password_file="password")
+        client, patience = kvstore.Client("{address}", user="root:secret"), {PATIENCE}
+        with kvstore.Node("old", **options):
+            client.put("colour", "blue")
+            in_child()
+        with kvstore.Node("new", **options) as node:
+            node.wait_until_serving()
+            patience = 0.5
+            in_child()
+    """)
+    assert program.finish().split() == ["b'blue'", "unreachable"]
+
+
+def test_daemon_keeps_the_files_that_reuse_inherited_descriptors(
+    run: Run, key: str, tmp_path: Path
+) -> None:
+    program = run(f"""
+        import gc
+        inherited = kvstore.Client()
+        asyncio.run(kvstore.AsyncClient().get("{key}"))
+        inherited.put("{key}", "parent")
+        if os.fork() == 0:
+            os.closerange(3, 256)
+            files = [os.open(f"{tmp_path}/{{n}}", os.O_WRONLY | os.O_CREAT) for n in range(64)]
+            kvstore.Client().put("{key}", "new")
+            inherited.put("{key}", "inherited")
+            inherited.close()
+            del inherited
+            gc.collect()
+            for file in files:
+                os.write(file, b"own")
+            sys.exit()
+        assert os.wait()[1] == 0
+    """)
+    program.finish()
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["own"] * 64
+
+
+@pytest.mark.parametrize(
+    "patch",
+    ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
+)
+def test_greenlets_take_turns_at_a_lock(run: Run, client: Client, key: str, patch: str) -> None:
+    program = run(f"""
+        {patch}
+        client, inside = kvstore.Client(), []
+
+        def request():
+            with client.lock("{key}"):
+                inside.append(None)
+                time.sleep(0.001)
+                assert len(inside) == 1
+                client.update("{key}", lambda old: (old or b"") + b"x")
+                inside.pop()
+
+        def serve():
+            greenlets = [threading.Thread(target=request) for _ in range(10)]
+            for greenlet in greenlets:
+                greenlet.start()
+            for greenlet in greenlets:
+                greenlet.join()
+
+        serve()
+        child = os.fork()
+        serve()
+        if child:
+            assert os.waitpid(child, 0)[1] == 0
+    """)
+    program.finish()
+    assert client.get(key) == b"x" * 30
+
+
+def test_exceptions_of_a_signal_handler_skip_no_item(run: Run, client: Client, key: str) -> None:
+    for batch in range(30):
+        puts = [kvstore.Op.put(f"{key}/{batch}/{n}", bytes(500)) for n in range(100)]
+        client.txn(kvstore.Txn(then=puts))
+    program = run(f"""
+        class Limit(Exception):
+            pass
+
+        def interrupt(number, frame):
+            global count
+            if f"{{os.sep}}kvstore{{os.sep}}_" in frame.f_code.co_filename:
+                count += 1
+                raise Limit
+
+        count, keys, scan = 0, [], kvstore.Client().scan("{key}")
+        signal.signal(signal.SIGALRM, interrupt)
+        signal.setitimer(signal.ITIMER_REAL, 0.0001, 0.0001)
+        while True:
+            try:
+                for pair in scan:
+                    keys.append(pair.key)
+                break
+            except Limit:
+                pass
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        print(len(keys), len(set(keys)), count > 0)
+    """)
+    assert program.finish() == "3000 3000 True"
 
 
 def test_eight_children_keep_an_exact_counter(run: Run, client: Client, key: str) -> None:
@@ -203,21 +356,36 @@ def test_child_keeps_no_port_or_lock_of_a_test_cluster(run: Run) -> None:
     assert program.finish() == "0 1"
 
 
-def test_exit_releases_locks_unless_another_thread_is_inside(
+def test_exit_releases_each_lock_once_no_python_code_can_run(
     run: Run, client: Client, key: str, tmp_path: Path
 ) -> None:
+    busy = client.lock(f"{key}-awaited")
     program = run(f"""
+        import atexit
+
+        def after_the_handler_of_kvstore():
+            print("exiting")
+            sys.stdin.read()
+
         kvstore._process.EXIT_SECONDS = {PATIENCE}
+        atexit.unregister(kvstore._process._exit)
+        atexit.register(after_the_handler_of_kvstore)
+        atexit.register(kvstore._process._exit)
         client = kvstore.Client()
         own = client.lock("{key}-own", ttl=3600)
         node = kvstore.Node("{tmp_path}")
         local = node.client().lock("local", ttl=3600)
-        mirror, is_inside = client.mirror("{key}"), threading.Event()
+        mirror, inside = client.mirror("{key}"), threading.Barrier(3)
 
         def hold():
-            with client.lock("{key}-busy", ttl=3600):
-                is_inside.set()
+            with client.lock("{key}-block", ttl=3600):
+                inside.wait()
                 time.sleep(3600)
+
+        def hold_without_a_block():
+            lock = client.lock("{key}-plain", ttl=3600)
+            inside.wait()
+            time.sleep(3600)
 
         def update():
             while True:
@@ -228,13 +396,24 @@ def test_exit_releases_locks_unless_another_thread_is_inside(
                 pass
 
         watch = client.watch("{key}")
-        for work in [hold, update, lambda: list(watch), lambda: asyncio.run(follow())]:
+        for work in [
+            hold,
+            hold_without_a_block,
+            lambda: client.lock("{key}-awaited", ttl=3600),
+            update,
+            lambda: list(watch),
+            lambda: asyncio.run(follow()),
+        ]:
             threading.Thread(target=work, daemon=True).start()
-        is_inside.wait()
+        inside.wait()
     """)
+    names = [f"{key}-{name}" for name in ("own", "block", "plain")]
+    assert program.line() == "exiting"
+    wait_until(lambda: len(queue_of(client, f"{key}-awaited")) == 2)
+    assert all(client.leader(name) for name in names)
     program.finish()
-    assert client.leader(f"{key}-own") is None
-    assert client.leader(f"{key}-busy") is not None
+    assert not any(client.leader(name) for name in names)
+    assert [pair.key for pair in queue_of(client, f"{key}-awaited")] == [busy.key]
     with kvstore.Node(tmp_path) as node:
         assert node.client().leader("local") is None
 

@@ -19,7 +19,7 @@ pub(super) const JOIN_ADVICE: &str =
 pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
     match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
         (Some(OpenError::Locked { path, pid }), ..) if *pid == Some(std::process::id()) => format!(
-            "{path} is in use by a node of this process: drop that node, and wait until any hung \
+            "{path} is in use by a node of this process: stop that node, and wait until any hung \
              thread of it has ended"
         ),
         (Some(OpenError::Damaged { .. }), ..) => format!(
@@ -34,7 +34,7 @@ pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
         }
         (_, _, Some(RunError::AuthenticationOff), _) => {
             "this node has a root password, but authentication is off in a cluster that has had \
-             users. To set that password and turn authentication on, start once \
+             users. To set that password and turn authentication on, start once with \
              `with_root_password_reset`. To serve without authentication, remove the root password"
                 .to_owned()
         }

@@ -9,7 +9,7 @@ pub use crate::driver::{connection, system_random};
 pub use crate::operations::NodeView;
 pub use crate::shared::LocalNode;
 pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};
-use crate::{AsyncClient, AsyncMirror, Error, MirrorSnapshot};
+use crate::{AsyncClient, AsyncMirror, Error};
 
 /// Returns `options` for a client of `node`, which runs in this process.
 #[must_use]
@@ -28,13 +28,10 @@ pub fn client_in_child(inherited: &AsyncClient) -> Result<AsyncClient, Error> {
 }
 
 /// Returns the mirror that replaces `inherited` in the child of a fork, like [`client_in_child`]. It
-/// shows `last` until it has read its keys again.
+/// shows the last contents of `inherited` until it has read its keys again.
 ///
 /// # Errors
 /// The same as [`AsyncClient::connect`].
-pub fn mirror_in_child(
-    inherited: &AsyncMirror,
-    last: MirrorSnapshot,
-) -> Result<AsyncMirror, Error> {
-    inherited.in_child(last)
+pub fn mirror_in_child(inherited: &AsyncMirror) -> Result<AsyncMirror, Error> {
+    inherited.in_child()
 }

@@ -2,9 +2,9 @@
 //! rewrites the quotations.
 //!
 //! A source marks its lines with mdBook's `ANCHOR` and `ANCHOR_END` comments. A page has mdBook's
-//! `{{#include FILE:ANCHOR}}` in an HTML comment, and then a `rust` block with those lines. The
-//! page holds the lines themselves, because only mdBook expands the directive, and most readers
-//! see the page on GitHub or in an editor.
+//! `{{#include FILE:ANCHOR}}` in an HTML comment, and then a block of code with those lines. Without
+//! an anchor, it quotes the whole file. The page holds the lines themselves, because only mdBook
+//! expands the directive, and most readers see the page on GitHub or in an editor.
 
 use std::path::Path;
 use std::{env, fs};
@@ -12,7 +12,7 @@ use std::{env, fs};
 use crate::docs::documents;
 
 const DIRECTIVE: &str = "<!-- {{#include ";
-const OPENING: &str = "}} -->\n```rust\n";
+const OPENING: &str = "}} -->\n```";
 const CLOSING: &str = "```\n";
 
 /// Returns the lines of `source` inside `anchor`, without their common indentation.
@@ -28,12 +28,16 @@ fn anchored(source: &str, anchor: &str) -> Option<String> {
 fn refreshed(path: &Path, text: &str) -> String {
     let mut parts = text.split(&format!("\n{DIRECTIVE}")).map(str::to_owned).collect::<Vec<_>>();
     for part in &mut parts[1..] {
-        let (target, rest) = part.split_once(OPENING).expect("a `rust` block follows");
+        let (target, rest) = part.split_once(OPENING).expect("a block of code follows");
+        let (language, rest) = rest.split_once('\n').expect("the block has lines");
         let (_, rest) = rest.split_once(CLOSING).expect("the block ends");
-        let (file, anchor) = target.split_once(':').expect("the directive names an anchor");
-        let source = fs::read_to_string(path.with_file_name(file)).expect(file);
-        let lines = anchored(&source, anchor).unwrap_or_else(|| panic!("no anchor {target}"));
-        *part = [target, OPENING, &lines, CLOSING, rest].concat();
+        let (file, anchor) = target.split_once(':').unzip();
+        let source = fs::read_to_string(path.with_file_name(file.unwrap_or(target))).expect(target);
+        let lines = match anchor {
+            Some(anchor) => anchored(&source, anchor).unwrap_or_else(|| panic!("no {target}")),
+            None => source,
+        };
+        *part = [target, OPENING, language, "\n", &lines, CLOSING, rest].concat();
     }
     parts.join(&format!("\n{DIRECTIVE}"))
 }

@@ -102,6 +102,9 @@ struct LocalCopy {
     keys: KeyRange,
     /// The id under which futures wait for the mirror. It is that of the first watch.
     id: CallId,
+    /// The latest contents once more. The task never holds both locks, so the child of a fork can take
+    /// one of them. This one is replaced and dropped first, so that it never frees large contents.
+    spare: Mutex<MirrorSnapshot>,
     /// A future reads it under the client's lock, so never take that lock while holding this one.
     state: Mutex<State>,
 }
@@ -128,8 +131,9 @@ impl AsyncMirror {
         let unused = || WatchId(client.shared().lock().driver.dispatcher.take_id().0);
         let watch = watcher.as_ref().map_or_else(unused, |watcher| watcher.id);
         let is_connected = watcher.is_some();
+        let spare = Mutex::new(contents.0.clone());
         let state = Mutex::new(State { contents: Ok(contents), is_connected, watch });
-        let copy = Arc::new(LocalCopy { client, keys, id: watch.into(), state });
+        let copy = Arc::new(LocalCopy { client, keys, id: watch.into(), spare, state });
         let local = Arc::clone(&copy);
         let task = copy.client.shared().spawn_task(async move {
             let Err(error) = local.follow(watcher).await;
@@ -140,7 +144,9 @@ impl AsyncMirror {
     }
 
     /// See [`unstable::mirror_in_child`](crate::unstable::mirror_in_child).
-    pub(crate) fn in_child(&self, last: MirrorSnapshot) -> Result<Self> {
+    pub(crate) fn in_child(&self) -> Result<Self> {
+        let spare = self.copy.spare.try_lock().map(|spare| spare.clone());
+        let last = spare.or_else(|_| self.copy.snapshot())?;
         Self::start(self.copy.client.in_child()?, self.copy.keys.clone(), Contents(last), None)
     }
 
@@ -245,6 +251,15 @@ impl MirrorSnapshot {
         self.pairs.get(key.as_ref())
     }
 
+    /// Returns the value of `key` as text, or `None` if there is no such key.
+    ///
+    /// # Errors
+    /// [`Error::NotText`] if the value is not UTF-8.
+    pub fn get_text(&self, key: impl AsRef<[u8]>) -> Result<Option<&str>> {
+        let Some(pair) = self.get(key) else { return Ok(None) };
+        pair.value_text().map(Some).map_err(|_| Error::NotText { key: pair.key.clone() })
+    }
+
     /// Returns all pairs, in the order of their keys.
     pub fn pairs(&self) -> impl ExactSizeIterator<Item = &KeyValue> + DoubleEndedIterator {
         self.pairs.values()
@@ -298,6 +313,7 @@ impl LocalCopy {
             revision = watcher.revision();
             next.revision = next.revision.max(revision);
             let is_connected = watcher.is_connected();
+            self.set_spare(&next);
             self.change(|state| {
                 match &mut state.contents {
                     Ok(contents) if !is_large => contents.0 = next,
@@ -318,6 +334,7 @@ impl LocalCopy {
             match load(&self.client, &self.keys).await {
                 Ok((mut loaded, watcher)) => {
                     loaded.0.generation = self.snapshot()?.generation + 1;
+                    self.set_spare(&loaded.0);
                     let (contents, watch) = (Ok(loaded), watcher.id);
                     self.change(|state| *state = State { contents, is_connected: true, watch });
                     return Ok(watcher);
@@ -331,6 +348,10 @@ impl LocalCopy {
 
     fn snapshot(&self) -> Result<MirrorSnapshot> {
         self.lock().contents.as_ref().map(|contents| contents.0.clone()).map_err(Error::clone)
+    }
+
+    fn set_spare(&self, latest: &MirrorSnapshot) {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner).clone_from(latest);
     }
 
     /// Changes the state, and wakes the futures that wait for the mirror.

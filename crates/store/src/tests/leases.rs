@@ -194,6 +194,25 @@ fn key_belongs_to_the_lease_of_its_last_put() {
     assert_eq!(again, Outcome::Failed(StoreError::LeaseNotFound(LEASE)));
 }
 
+/// Promise: Locks and elections.
+#[test]
+fn release_ends_its_lease_and_says_whether_that_still_had_the_key() {
+    let mut applier = Applier::new();
+    let release = Operation::RevokeLease { id: LEASE, held_key: Some("lock".into()) };
+    for (change, expected) in [
+        (None, Outcome::Done),
+        (Some(Operation::Delete { key: "lock".into() }), Outcome::NotFound),
+        (Some(Operation::Put { key: "lock".into(), value: "".into() }), Outcome::NotFound),
+    ] {
+        applier.grant(LEASE, 500);
+        applier.attach(LEASE, "lock");
+        applier.attach(LEASE, "other");
+        change.into_iter().for_each(|change| drop(applier.outcome(change)));
+        assert_eq!(applier.outcome(release.clone()), expected);
+        assert_eq!(applier.machine.get(b"other"), None);
+    }
+}
+
 #[test]
 fn each_expiry_entry_ends_one_lease_in_at_most_one_revision() {
     let mut applier = Applier::new();

@@ -171,7 +171,9 @@ impl Model {
                 Outcome::LeaseGranted { id, ttl_ms }
             }
             Operation::GrantLease { id, .. } => Outcome::Failed(StoreError::LeaseExists(id)),
-            Operation::RevokeLease { id, .. } if self.leases.remove(&id) => {
+            Operation::RevokeLease { id, held_key } if self.leases.remove(&id) => {
+                let is_held = held_key
+                    .is_none_or(|key| self.pairs.get(&key).is_some_and(|it| it.lease == id));
                 let keys = self
                     .pairs
                     .values()
@@ -180,7 +182,7 @@ impl Model {
                 self.short(keys.fold(Txn::default(), |txn, key| {
                     txn.then(DeleteRange::new(KeyRange::key(key)))
                 }));
-                Outcome::Done
+                if is_held { Outcome::Done } else { Outcome::NotFound }
             }
             Operation::RevokeLease { id, .. } => Outcome::Failed(StoreError::LeaseNotFound(id)),
             _ => Outcome::Done,
@@ -399,7 +401,8 @@ fn action() -> impl Strategy<Value = Action> {
         2 => max_bytes
             .prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
         12 => lease_id().prop_map(|id| Action::Write(Operation::grant_lease(id, 500))),
-        4 => lease_id().prop_map(|id| Action::Write(Operation::revoke_lease(id))),
+        4 => (lease_id(), proptest::option::of(key()))
+            .prop_map(|(id, held_key)| Action::Write(Operation::RevokeLease { id, held_key })),
         30 => range().prop_map(Action::Range),
         20 => any::<Index>().prop_map(Action::Retry),
         3 => Just(Action::Snapshot),

@@ -179,7 +179,8 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         4 => txn(3).prop_map(Operation::Txn),
         2 => lease_grant(),
         1 => any::<u64>().prop_map(|max_leases| Operation::SetLeaseLimit { max_leases }),
-        1 => lease().prop_map(|id| Operation::revoke_lease(id)),
+        1 => (lease(), proptest::option::of(key()))
+            .prop_map(|(id, held_key)| Operation::RevokeLease { id, held_key }),
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
         1 => select(vec![Operation::SetAutomaticHistory, Operation::ForgetHistory]),

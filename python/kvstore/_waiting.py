@@ -1,0 +1,130 @@
+"""Waits for a native call: on a thread, under gevent or eventlet, or in asyncio."""
+
+import asyncio
+import contextlib
+import importlib
+import os
+import socket
+import time
+import weakref
+from typing import Any, TypeVar
+
+from ._errors import Error
+from ._native import Call, Wakeups
+
+T = TypeVar("T")
+
+# How long a task that never has to wait may keep its event loop from other work.
+TURN_SECONDS = 0.001
+
+
+def wait(call: Call[T]) -> T:
+    """Block until `call` ends. Where the sockets are patched, let the other greenlets run."""
+    library = socket.socket.__module__
+    if library.startswith(("gevent", "eventlet")):
+        return _wait_in_greenlet(call, library.partition(".")[0])
+    return call.wait()
+
+
+class _GreenWaiters:
+    """The pending calls of the greenlets of one thread. One more greenlet wakes them."""
+
+    def __init__(self, library: str) -> None:
+        load = importlib.import_module
+        self.spawn = load(library).spawn
+        if library == "gevent":
+            self.event, self.wait_read = load("gevent.event").Event, load("gevent.socket").wait_read
+        else:
+            self.event, trampoline = (
+                load("eventlet.green.threading").Event,
+                load("eventlet.hubs").trampoline,
+            )
+            self.wait_read = lambda descriptor: trampoline(descriptor, read=True)
+        self.wakeups = Wakeups()
+        self.events: dict[int, Any] = {}
+        self.is_reading = False
+
+    def read(self) -> None:
+        try:
+            # In the child of a fork, this raises instead of taking the parent's wakeups.
+            with contextlib.suppress(Error):
+                while self.events:
+                    self.wait_read(self.wakeups.fileno())
+                    for token in self.wakeups.take():
+                        if (event := self.events.pop(token, None)) is not None:
+                            event.set()
+        finally:
+            self.is_reading = False
+            for event in list(self.events.values()):
+                event.set()
+
+
+# Each thread has a hub, which schedules its greenlets.
+_hubs: weakref.WeakKeyDictionary[object, _GreenWaiters] = weakref.WeakKeyDictionary()
+
+
+def _wait_in_greenlet(call: Call[T], library: str) -> T:
+    hub = importlib.import_module("gevent" if library == "gevent" else "eventlet.hubs").get_hub()
+    waiters = _hubs.get(hub)
+    if waiters is None:
+        waiters = _hubs[hub] = _GreenWaiters(library)
+    token = id(call)
+    try:
+        while (result := call.poll(waiters.wakeups, token)) is None:
+            event = waiters.events[token] = waiters.event()
+            if not waiters.is_reading:
+                waiters.is_reading = True
+                waiters.spawn(waiters.read)
+            event.wait()
+        return result[0]
+    finally:
+        waiters.events.pop(token, None)
+        call.cancel()
+
+
+class _Waiters:
+    """The pending calls of one event loop of asyncio."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        # This reference keeps another loop from getting the same id.
+        self.loop = loop
+        self.wakeups = Wakeups()
+        self.futures: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.wakeups.take():
+            future = self.futures.get(token)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+# An entry lives for as long as its loop is open, because only the loop's reader refers to it.
+_loops: weakref.WeakValueDictionary[int, _Waiters] = weakref.WeakValueDictionary()
+
+
+async def run(call: Call[T]) -> T:
+    """Await `call`. Cancelling the task drops its future."""
+    loop = asyncio.get_running_loop()
+    waiters = _loops.get(id(loop))
+    if waiters is None:
+        waiters = _loops[id(loop)] = _Waiters(loop)
+    token = id(call)
+    try:
+        while (result := call.poll(waiters.wakeups, token)) is None:
+            future = waiters.futures[token] = loop.create_future()
+            await future
+        return result[0]
+    finally:
+        waiters.futures.pop(token, None)
+        call.cancel()
+
+
+async def end_turn() -> float:
+    """Let the other tasks run, and return when the caller must do so again."""
+    await asyncio.sleep(0)
+    return time.monotonic() + TURN_SECONDS
+
+
+os.register_at_fork(after_in_child=_hubs.clear)
+os.register_at_fork(after_in_child=_loops.clear)
