@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use kvstore::client::unstable::Admin;
 use kvstore::client::{
     Client, Error, KeyRange, Options, Rejection, StoreError, UnknownReason, WatchOptions,
 };
