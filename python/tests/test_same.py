@@ -222,8 +222,8 @@ def test_denial_names_the_user_the_permission_and_the_keys(
     (tmp_path / "password").write_text("secret")
     with kvstore.Node(tmp_path / "data", root_password_file=tmp_path / "password") as node:
         root = Shell(node.address, user="root:secret")
-        options = "--prefix", "app/", "--password-file", str(tmp_path / "password")
-        assert root.result("user", "add", "app", *options).code == "ok"
+        add = [*root.words, "user", "add", "app", "--prefix", "app/", "--password-stdin"]
+        subprocess.run(add, env=root.environment, input=b"secret", check=True)
         result = connect(node.address, user="app:secret").delete_prefix("other/")
     assert result.code == "forbidden"
     assert re.search('"app" needs write permission for the prefix "other/"', result.message)

@@ -293,11 +293,13 @@ fn holder_past_its_deadline_keeps_its_lease_until_it_is_asked_and_then_blames_th
 fn holder_has_no_custom_key_ahead_after_a_handover_without_a_read() {
     let (mut script, mut node, mut contender) = join(SHUFFLED);
     for key in 0..KEYS - 1 {
-        assert!(contender.custom_key().is_some());
+        assert!(contender.take_new_custom_key().is_some());
+        assert_eq!(contender.take_new_custom_key(), None);
         node.delete(key, false);
         serve_all(&mut script, &mut node, &mut contender);
     }
-    assert_eq!((contender.standing(), contender.custom_key()), (&Standing::Holding, None));
+    assert_eq!(contender.take_new_custom_key(), None);
+    assert_eq!(contender.standing(), &Standing::Holding);
 }
 
 #[test]
