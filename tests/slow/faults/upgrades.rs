@@ -528,3 +528,33 @@ fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn client_of_each_release_understands_a_denial_and_the_history_of_the_other() -> Result<()> {
+    for (node, client) in [
+        (program(), kvstore_testkit::previous_release("kv_client")),
+        (previous_release(), kvstore_testkit::binary("kv_client")),
+    ] {
+        let mut cluster = prepared_with(1, &CALM)?;
+        let password = cluster.directory().join("password");
+        fs::write(&password, "secret")?;
+        let mut command = command_of(&cluster, 0, &node);
+        command.args(["--bcrypt-cost", "4", "--root-password-file"]).arg(&password);
+        cluster.start_as(0, command)?;
+        let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
+        Client::connect(options.with_user(ROOT, "secret"))?.add_user("app", Some(b"secret"))?;
+        let as_app = |words: &str| {
+            let mut command = Command::new(&client);
+            command.arg("--endpoints").arg(cluster.endpoint(0));
+            command.args(["--json", "--user", "app:secret"]).args(words.split(' '));
+            run(command, b"")
+        };
+        for words in ["get key", "put key value"] {
+            let denied = as_app(words)?;
+            ensure!(denied.json()["error"] == "forbidden", "{denied:?}");
+        }
+        let history = as_app("history")?;
+        ensure!(history.status == 0, "{history:?}");
+    }
+    Ok(())
+}
