@@ -1,5 +1,6 @@
 """What the package does for the whole process, at a fork and at exit."""
 
+import _socket
 import atexit
 import contextlib
 import os
@@ -15,7 +16,7 @@ EXIT_SECONDS = 2.0
 
 
 class Port(NamedTuple):
-    type: socket.SocketKind
+    type: int
     host: str
     number: int
 
@@ -93,7 +94,8 @@ def open_ports() -> dict[int, Port]:
     socket.setdefaulttimeout(None)
     for descriptor in map(int, os.listdir("/dev/fd")):
         with contextlib.suppress(OSError):
-            found = socket.socket(fileno=descriptor)
+            # The classes of gevent and eventlet would change the socket, or register it.
+            found = _socket.socket(fileno=descriptor)
             try:
                 if found.family in (socket.AF_INET, socket.AF_INET6):
                     ports[descriptor] = Port(found.type, *found.getsockname()[:2])

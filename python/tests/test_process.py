@@ -205,10 +205,12 @@ def test_daemon_keeps_the_files_that_reuse_inherited_descriptors(
     "patch",
     ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
 )
-def test_greenlets_take_turns_at_a_lock(run: Run, client: Client, key: str, patch: str) -> None:
+def test_greenlets_take_turns_at_a_lock(
+    run: Run, client: Client, key: str, patch: str, tmp_path: Path
+) -> None:
     program = run(f"""
         {patch}
-        client, inside = kvstore.Client(), []
+        node, client, inside = kvstore.Node("{tmp_path}"), kvstore.Client(), []
 
         def request():
             with client.lock("{key}"):
@@ -227,6 +229,10 @@ def test_greenlets_take_turns_at_a_lock(run: Run, client: Client, key: str, patc
 
         serve()
         child = os.fork()
+        if not child:
+            signal.alarm({PATIENCE})
+            # Every child under eventlet needs this, because the parent's hub has its epoll.
+            "eventlet" in sys.modules and eventlet.hubs.use_hub()
         serve()
         if child:
             assert os.waitpid(child, 0)[1] == 0

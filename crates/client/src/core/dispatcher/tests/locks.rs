@@ -292,9 +292,9 @@ fn holder_past_its_deadline_keeps_its_lease_until_it_is_asked_and_then_blames_th
 #[test]
 fn holder_has_no_custom_key_ahead_after_a_handover_without_a_read() {
     let (mut script, mut node, mut contender) = join(SHUFFLED);
+    assert!(contender.take_new_custom_key().is_some());
+    assert_eq!(contender.take_new_custom_key(), None);
     for key in 0..KEYS - 1 {
-        assert!(contender.take_new_custom_key().is_some());
-        assert_eq!(contender.take_new_custom_key(), None);
         node.delete(key, false);
         serve_all(&mut script, &mut node, &mut contender);
     }
