@@ -45,7 +45,7 @@ const CRATES: &[(&str, &str)] = &[
     ),
     ("test-cluster", "wire protocol net client local-cluster node"),
     ("primary", "client node"),
-    ("python", "protocol node test-cluster"),
+    ("python", "wire protocol node test-cluster"),
     ("linearizability", ""),
     ("course", "linearizability"),
     ("course-store", ""),

@@ -39,10 +39,8 @@ impl AsyncClient {
     pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
         txn.check_limits().map_err(Error::Store)?;
         if deletes_everything(&txn) {
-            return Err(Rejection::Invalid.error(
-                "the prefix is empty: give one, or delete every key with `delete_all` (in the shell, \
-                 `delete --all`)",
-            ));
+            let message = "the prefix is empty: give one. Deleting all keys is a call of its own";
+            return Err(Rejection::Invalid.error(message));
         }
         self.run_txn(txn).await
     }
