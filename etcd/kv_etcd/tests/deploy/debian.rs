@@ -673,6 +673,23 @@ fn setup_overwrites_nothing_and_marks_only_an_empty_machine_of_a_new_cluster() -
 }
 
 #[test]
+fn setup_listens_on_ipv6_for_such_an_address_and_the_timer_explains_lost_credentials() -> Result<()>
+{
+    let machines = before_setup()?;
+    let host = "grep ^KVSTORE_NODE_HOST /etc/kvstore/node.env || echo unset";
+    machines.run(1, "echo '2001:db8::1 six' >>/etc/hosts")?;
+    for (address, expected) in [("[2001:db8::1]", "=::"), ("six", "=::"), ("10.0.0.1", "unset")] {
+        let setup = format!("rm -f /etc/kvstore/node.env; kvstore-setup join 1 '1={address}:9001'");
+        machines.check(1, &format!("{setup}; {host}"), expected)?;
+    }
+    let drop_in = r"mkdir /run/systemd/system/service.d
+        printf '[Service]\nLoadCredential=\n' >/run/systemd/system/service.d/zzz-lxc-service.conf
+        systemctl daemon-reload; ! systemctl start kvstore-backup";
+    machines.run(1, drop_in)?;
+    machines.wait_for_log(1, "kvstore-backup", "a drop-in clears LoadCredential=")
+}
+
+#[test]
 fn node_may_bootstrap_until_its_cluster_has_formed_and_never_afterwards() -> Result<()> {
     const JOINS: &str = "this node was started to join an existing cluster";
     let machines = before_setup()?;
