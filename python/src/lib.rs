@@ -22,6 +22,9 @@ mod values;
 
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
+    use pyo3::prelude::*;
+    use pyo3::types::IntoPyDict;
+
     #[pymodule_export]
     use crate::{
         call::{Call, Wakeups},
@@ -34,4 +37,11 @@ mod _native {
         update::Question,
         values::{Changes, Event, KeyValue, Snapshot},
     };
+
+    #[pymodule_init]
+    fn count_forks(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        let (py, hook) = (module.py(), wrap_pyfunction!(crate::owned::note_fork, module)?);
+        let hooks = [("after_in_child", hook)].into_py_dict(py)?;
+        py.import("os")?.call_method("register_at_fork", (), Some(&hooks)).map(drop)
+    }
 }

@@ -1,16 +1,16 @@
 //! Queues each log record for a thread of Python.
 
 use std::future::poll_fn;
+use std::mem;
 use std::sync::{Mutex, OnceLock};
 use std::task::{Poll, Waker};
-use std::{mem, process};
 
 use log::{Level, Log, Metadata, Record};
 use pyo3::prelude::*;
 
 use crate::call::Call;
 use crate::errors::in_python_terms;
-use crate::owned::lock;
+use crate::owned::{lock, this_process};
 
 /// If Python is this many records behind, losing one is better than stalling a node.
 const MAX_RECORDS: usize = 4_096;
@@ -20,7 +20,7 @@ static FIRST: OnceLock<Box<Queue>> = OnceLock::new();
 /// The records of one process. The child of a fork appends a queue of its own, because another thread
 /// may have held the parent's lock.
 struct Queue {
-    process: u32,
+    process: u64,
     state: Mutex<State>,
     of_child: OnceLock<Box<Queue>>,
 }
@@ -36,7 +36,7 @@ impl Queue {
     /// Returns the place of this process's queue, which is empty until it is first needed.
     fn place() -> &'static OnceLock<Box<Self>> {
         let mut place = &FIRST;
-        while let Some(inherited) = place.get().filter(|queue| queue.process != process::id()) {
+        while let Some(inherited) = place.get().filter(|queue| queue.process != this_process()) {
             place = &inherited.of_child;
         }
         place
@@ -46,7 +46,7 @@ impl Queue {
     fn own(_: Python<'_>) -> &'static Self {
         Self::place().get_or_init(|| {
             Box::new(Self {
-                process: process::id(),
+                process: this_process(),
                 state: Mutex::default(),
                 of_child: OnceLock::new(),
             })

@@ -1,24 +1,39 @@
 //! Keeps the children of a `fork` away from their parent's objects.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{mem, process};
 
 use crate::errors::{Failure, Result};
+
+/// The number of forks between the process that has imported the module and this one.
+static FORKS: AtomicU32 = AtomicU32::new(0);
+
+/// Counts a fork, in its child.
+#[pyo3::pyfunction]
+pub(crate) fn note_fork() {
+    FORKS.fetch_add(1, Relaxed);
+}
+
+/// Returns a number that no ancestor of this process has had. A process id alone can be that of an
+/// ancestor which has exited.
+pub(crate) fn this_process() -> u64 {
+    u64::from(FORKS.load(Relaxed)) << 32 | u64::from(process::id())
+}
 
 /// A value that Python can close, and that only the process which created it uses or drops.
 ///
 /// A child has none of the threads behind the value, but shares its sockets. Its destructor could
 /// therefore hang, release the parent's locks, or close a descriptor whose number the child has reused.
 pub(crate) struct Owned<T> {
-    process: AtomicU32,
+    process: AtomicU64,
     /// Only a thread that has the GIL locks this, so it is never locked at a fork.
     value: Mutex<Option<T>>,
 }
 
 impl<T> Owned<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { process: process::id().into(), value: Mutex::new(Some(value)) }
+        Self { process: this_process().into(), value: Mutex::new(Some(value)) }
     }
 
     /// Locks the value, which is `None` once it is closed. No Python code may run under this lock.
@@ -36,10 +51,10 @@ impl<T> Owned<T> {
         replace: impl FnOnce(&T) -> Result<T>,
     ) -> Result<MutexGuard<'_, Option<T>>> {
         let mut value = lock(&self.value);
-        if self.process.load(Relaxed) != process::id() {
+        if self.process.load(Relaxed) != this_process() {
             let own = value.as_ref().map(replace).transpose()?;
             mem::forget(mem::replace(&mut *value, own));
-            self.process.store(process::id(), Relaxed);
+            self.process.store(this_process(), Relaxed);
         }
         Ok(value)
     }
@@ -58,7 +73,7 @@ impl<T> Owned<T> {
 
 impl<T> Drop for Owned<T> {
     fn drop(&mut self) {
-        if *self.process.get_mut() != process::id() {
+        if *self.process.get_mut() != this_process() {
             mem::forget(mem::take(&mut self.value));
         }
     }
