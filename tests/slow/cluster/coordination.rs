@@ -449,15 +449,18 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
 }
 
 #[test]
-fn waiter_learns_that_its_lease_has_ended_while_the_lock_is_still_held() -> Result<()> {
+fn waiter_whose_lease_ends_while_the_lock_is_held_queues_again() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     let holder = client.lock("job", LONG_TTL, &Deadline::never())?;
     let waiting = client.clone();
     let waiter = thread::spawn(move || waiting.lock("job", LONG_TTL, &Deadline::never()));
-    client.revoke_lease(queue_of(&client, 2)?[1].lease)?;
-    eventually("the waiter gives up", || waiter.is_finished().then_some(()))?;
-    assert_eq!((waiter.join().unwrap().err(), holder.is_lost()), (Some(Error::LockLost), false));
+    let ended = queue_of(&client, 2)?[1].lease;
+    client.revoke_lease(ended)?;
+    assert_ne!(queue_of(&client, 2)?[1].lease, ended);
+    assert!(!waiter.is_finished());
+    holder.release()?;
+    waiter.join().unwrap()?.release()?;
     Ok(())
 }
 

@@ -143,7 +143,9 @@ fn wait_also_ends_during_an_outage_which_is_not_reported_as_a_held_lock() -> Res
             stop(&cluster, 0)?;
         }
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-        command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "1h"]);
+        // The first attempt always runs to its end, so only the timeout limits it.
+        let timeout = if is_queued { "1h" } else { "4s" };
+        command.args(["--endpoints", &cluster.endpoint(0), "--timeout", timeout]);
         command.args(["lock", "job", "--wait", "3s", "--", "true"]);
         let mut waiter = Background::start(command)?;
         if is_queued {

@@ -126,7 +126,14 @@ impl AsyncClient {
         deadline: &Deadline,
     ) -> Result<AsyncLock> {
         let (began, until) = (self.now(), deadline.on_clock_of(self));
-        let lock = deadline.while_wanted(self, join).await.map_err(Error::into_cause)?;
+        let lock = deadline.while_wanted(self, join).await.map_err(|error| {
+            let mut error = error.into_cause();
+            // The denied key has a random end, so a grant for it would not help.
+            if let Error::Rejected { reason: Rejection::Denied, message, .. } = &mut error {
+                *message += ". A lock or an election needs to read and write the prefix NAME/";
+            }
+            error
+        })?;
         let joined = self.now();
         let turn = lock.queued.wait_for_turn(until, until.max(began + self.timeout));
         let Err(error) = deadline.while_wanted(self, turn).await else { return Ok(lock) };
