@@ -136,6 +136,7 @@ impl Gateway {
         pipes().set_polled(site);
         let tls = is_secured.then(|| operator_credential().clone());
         let config = ServiceConfig {
+            listen_tls: None,
             endpoints,
             tls,
             advertise: Vec::new(),

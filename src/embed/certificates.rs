@@ -12,7 +12,7 @@ use kvstore_core::time::Clock;
 use kvstore_protocol::address;
 use kvstore_protocol::client::users::is_valid_name;
 use kvstore_storage::ignore_unsupported;
-use kvstore_tls::Credential;
+use kvstore_tls::{Certificate, Credential};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
@@ -20,7 +20,6 @@ use rcgen::{
 use tempfile::NamedTempFile;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-const CLIENT_DAYS: u16 = 365;
 /// The CA must outlive the certificates that it signs.
 const CA_DAYS: u16 = 2 * CertificateRequest::MAX_DAYS;
 
@@ -43,7 +42,7 @@ pub struct CertificateRequest {
     directory: PathBuf,
     name: String,
     hosts: Vec<String>,
-    days: Option<u16>,
+    days: u16,
 }
 
 /// Why a certificate was not issued.
@@ -59,14 +58,19 @@ pub enum CertificateError {
 }
 
 impl CertificateRequest {
-    /// The longest lifetime of a certificate, in days. It is also the default for a node, because
+    /// The longest lifetime of a certificate, in days. It is also the default, because
     /// expired certificates are a common cause of outages.
     pub const MAX_DAYS: u16 = 3650;
 
     /// Prepares the files `NAME.crt` and `NAME.key` in `directory`. The name is also the certificate's
     /// common name, which [can be](crate::NodeTls::with_users_from_certificates) a client's user.
     pub fn new(directory: impl Into<PathBuf>, name: impl Into<String>) -> Self {
-        Self { directory: directory.into(), name: name.into(), hosts: Vec::new(), days: None }
+        Self {
+            directory: directory.into(),
+            name: name.into(),
+            hosts: Vec::new(),
+            days: Self::MAX_DAYS,
+        }
     }
 
     /// Makes the certificate a node's, which is dialled at these IP addresses or host names. Without
@@ -76,10 +80,18 @@ impl CertificateRequest {
         Self { hosts: hosts.into_iter().map(|host| host.to_string()).collect(), ..self }
     }
 
-    /// Sets the lifetime. The default is [`MAX_DAYS`](Self::MAX_DAYS) for a node, and 365 for a client.
+    /// Sets the lifetime. The default is [`MAX_DAYS`](Self::MAX_DAYS).
     #[must_use]
     pub fn with_days(self, days: u16) -> Self {
-        Self { days: Some(days), ..self }
+        Self { days, ..self }
+    }
+
+    /// Returns the serial number of the certificate that [`issue`](Self::issue) would replace, if there
+    /// is one. That certificate stays valid until it is [revoked](crate::Client::revoke_serial).
+    #[must_use]
+    pub fn current_serial(&self) -> Option<String> {
+        let text = read_text(self.directory.join(format!("{}.crt", self.name))).ok()?;
+        Some(Certificate::all_in(text.as_bytes()).ok()?.swap_remove(0).serial)
     }
 
     /// Writes the certificate and its key, in place of any earlier ones. If the directory has no
@@ -112,8 +124,8 @@ impl CertificateRequest {
             Err(format!(
                 "{host:?} is not a reachable host: give a host name or IP address, without a port"
             ))
-        } else if let Some(days) = self.days.filter(|days| !(1..=Self::MAX_DAYS).contains(days)) {
-            Err(format!("invalid lifetime of {days} days: give 1 to {}", Self::MAX_DAYS))
+        } else if !(1..=Self::MAX_DAYS).contains(&self.days) {
+            Err(format!("invalid lifetime of {} days: give 1 to {}", self.days, Self::MAX_DAYS))
         } else {
             Ok(())
         }
@@ -139,8 +151,7 @@ impl CertificateRequest {
         let hosts =
             Vec::from_iter(self.hosts.iter().map(|host| host.trim_matches(['[', ']']).to_owned()));
         let is_server = !hosts.is_empty();
-        let days = self.days.unwrap_or(if is_server { Self::MAX_DAYS } else { CLIENT_DAYS });
-        let mut leaf = parameters(&self.name, hosts, days)?;
+        let mut leaf = parameters(&self.name, hosts, self.days)?;
         leaf.use_authority_key_identifier_extension = true;
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

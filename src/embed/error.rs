@@ -117,7 +117,7 @@ impl From<StartError> for NodeError {
         use StartError::*;
         let kind = match &error {
             _ if error.is_out_of_resources() => NodeErrorKind::OutOfResources,
-            Tls(_) | NotAlone { .. } | Sandbox { .. } => NodeErrorKind::InvalidOptions,
+            Tls(_) | NotAlone { .. } | Grown(_) | Sandbox { .. } => NodeErrorKind::InvalidOptions,
             Resolve { .. } | NotHere { .. } | PortTaken { .. } | Listen { .. } => {
                 NodeErrorKind::Address
             }

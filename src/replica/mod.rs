@@ -48,8 +48,8 @@ mod users;
 mod watches;
 
 pub use coordinator::{Replica, ReplicaOptions};
-pub(crate) use membership::is_joining_in;
 pub use membership::{Contact, ContactOf};
+pub(crate) use membership::{is_joining_in, second_cluster_risk};
 pub use memory::{Budget, QueueLimit, default_max_data_bytes, memory_for_quota};
 pub use reports::{Counters, Reports};
 pub(crate) use reports::{OpenWatch, TopRequest};

@@ -236,7 +236,8 @@ table! {
     /// The node's directory is empty, it may not form a cluster, and no cluster has invited it.
     NotInvited {
         condition: &Condition::NotInvited,
-        text: |_| "the node is not a member: add it to the cluster".to_owned(),
+        text: |_| "the node is not a member: add it to the cluster. If no cluster exists yet, start \
+                   all nodes once without `with_join`".to_owned(),
     }
     /// The node has no leader, and lacks a link to a voter or a response from a listed peer.
     MissingMembers {

@@ -115,7 +115,7 @@ pub use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError,
     Revision, Sequence, Term,
 };
-pub use kvstore_protocol::client::users::{Access, AuthError, Grant, Secret};
+pub use kvstore_protocol::client::users::{Access, AuthError, Grant, Revocation, Secret};
 pub use kvstore_protocol::client::{
     Actor, Attribution, Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo,
     KeyRange, KeyValue, LeaseInfo, LogEntry, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS,

@@ -116,12 +116,6 @@ pub(crate) enum Failure {
     /// The backup has failed.
     #[error("{0}{hint}", hint = backup_hint(.0))]
     Backup(BackupError),
-    /// `backup --last-copy` would need a login, or was given a user for one.
-    #[error(
-        "--last-copy cannot log in, because a login needs a leader. Give no user and no password, \
-         and use root's certificate if authentication is on"
-    )]
-    LastCopyWithLogin,
     /// The backup could not be written to standard output.
     #[error("cannot write to standard output: {0}")]
     BackupOutput(io::Error),

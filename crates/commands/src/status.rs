@@ -84,6 +84,18 @@ impl<'a> ClusterStatus<'a> {
         Ok(())
     }
 
+    /// Returns a remark if two nodes have different revocation files.
+    fn revocation_remark(&self) -> Option<String> {
+        let mut files = self.statuses().filter_map(|it| Some((it.id, it.revocation_file?)));
+        let (one, digest) = files.next()?;
+        let (other, _) = files.find(|(_, other)| *other != digest)?;
+        let [one, other] = [one, other].map(|id| self.names.label(id));
+        Some(format!(
+            "nodes {one} and {other} have different revocation lists, so a revoked certificate \
+             works on one of them: give every node the same file"
+        ))
+    }
+
     pub(crate) fn json(&self) -> Value {
         let nodes: Value = self.nodes.iter().map(|node| self.node_json(node)).collect();
         let leader = self.leader.map(status_json::id);
@@ -102,6 +114,7 @@ impl<'a> ClusterStatus<'a> {
     /// Returns the summary line, which names the leader and any problems.
     fn sentence(&self) -> String {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
+        let remarks = remarks.chain(self.revocation_remark());
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
         // Nodes supply part of the text, so remove terminal escapes.
         sentence.replace(char::is_control, " ")

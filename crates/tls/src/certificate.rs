@@ -9,14 +9,15 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{
-    ASN1Time, AttributeTypeAndValue, FromDer, X509Certificate, X509Version,
+    ASN1Time, AttributeTypeAndValue, FromDer, X509Certificate, X509Name, X509Version,
 };
 use x509_parser::public_key::PublicKey;
 
-use super::revoked::IssuerName;
-
 /// How long before a certificate expires the warnings start: 30 days.
 pub const NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
+/// The most bytes of a CA's name by which revocations tell CAs apart. It is the longest text that the
+/// protocol carries.
+const MAX_CA_NAME_BYTES: usize = 256;
 /// The most characters of a name that a message quotes. An unauthenticated peer can send names of
 /// any length.
 const MAX_NAME_CHARS: usize = 120;
@@ -53,8 +54,10 @@ pub struct Certificate {
     pub(super) der: CertificateDer<'static>,
     pub(super) subject: String,
     pub(super) issuer: String,
-    /// The whole name of the issuer, in the form in which revocation lists are compared with it.
-    pub(super) issuer_name: IssuerName,
+    /// The subject's name, in the form in which a revocation names a CA.
+    pub subject_name: String,
+    /// The issuer's name, in the same form.
+    pub issuer_name: String,
     /// The subject's common name, unless it is missing or empty. If there are several, the last.
     pub common_name: Option<Arc<str>>,
     /// The serial number, in hexadecimal without leading zeros.
@@ -70,10 +73,19 @@ pub struct Certificate {
     /// `None` if it may not sign certificates.
     pub(super) max_cas_below: Option<usize>,
     may_connect: bool,
-    may_serve: bool,
+    /// Whether a server may present the certificate.
+    pub may_serve: bool,
 }
 
 impl Certificate {
+    /// Parses the certificates in a PEM file, of which there is at least one.
+    ///
+    /// # Errors
+    /// Returns the reason if the file has no certificate, or a damaged one.
+    pub fn all_in(pem: &[u8]) -> Result<Vec<Self>, String> {
+        super::pem::certificates(pem)
+    }
+
     /// Parses a DER-encoded certificate. Returns `None` if it is damaged.
     pub(super) fn read(der: &CertificateDer<'_>) -> Option<Self> {
         let parsed = parse(der)?;
@@ -91,7 +103,8 @@ impl Certificate {
             der: der.clone().into_owned(),
             subject: shorten(parsed.subject().to_string()),
             issuer: shorten(parsed.issuer().to_string()),
-            issuer_name: IssuerName::new(parsed.issuer()),
+            subject_name: name_text(parsed.subject()),
+            issuer_name: name_text(parsed.issuer()),
             common_name: common_name.filter(|name| !name.is_empty()).map(Arc::from),
             serial: serial_text(parsed.raw_serial()),
             begins: parsed.validity().not_before.timestamp(),
@@ -166,9 +179,30 @@ pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     }
 }
 
+/// Formats a name. Revocations store the result, so it must not depend on a library's version.
+pub(super) fn name_text(name: &X509Name<'_>) -> String {
+    let parts = name.iter_attributes().map(|part| {
+        let oid = part.attr_type().to_id_string();
+        let label = match oid.as_str() {
+            "2.5.4.3" => "CN",
+            "2.5.4.6" => "C",
+            "2.5.4.7" => "L",
+            "2.5.4.8" => "ST",
+            "2.5.4.10" => "O",
+            "2.5.4.11" => "OU",
+            other => other,
+        };
+        let text = text_of(part).unwrap_or_default();
+        format!("{label}={}", Vec::from_iter(text.split_whitespace()).join(" "))
+    });
+    let mut text = Vec::from_iter(parts).join(", ");
+    text.truncate(text.floor_char_boundary(MAX_CA_NAME_BYTES));
+    text
+}
+
 /// Decodes a part of a name, in any of the string types that X.509 allows. Returns `None` if it is
 /// damaged or not a string.
-pub(super) fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let bytes = attribute.as_slice();
     match attribute.attr_value().tag() {
         Tag::BmpString => {

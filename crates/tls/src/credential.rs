@@ -18,7 +18,7 @@ use super::local::LocalCertificate;
 use super::reload::{self, Source};
 use super::trust::TrustedCas;
 use super::verifier::Verifier;
-use super::{HandshakeState, NODE_PROTOCOL, Tls, host_of, provider, revoked, unix_now};
+use super::{HandshakeState, NODE_PROTOCOL, Revoked, Tls, host_of, provider, revoked, unix_now};
 
 /// The paths of a credential's files, in the formats that etcd and OpenSSL use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -384,6 +384,32 @@ impl Credential {
             return Vec::new();
         }
         verifier.cas.newest().map(|ca| ca.certificate.clone()).collect()
+    }
+
+    /// Returns whether `revoked` has a certificate that this process presents.
+    #[must_use]
+    pub fn is_in(&self, revoked: &Revoked) -> bool {
+        self.loaded().presented().any(|it| revoked.contains(&it.issuer_name, &it.serial))
+    }
+
+    /// Returns a hash of the certificates in the revocation file, which is 0 if there are none.
+    #[must_use]
+    pub fn revocation_digest(&self) -> u64 {
+        self.loaded().verifier.revoked.digest
+    }
+
+    /// Returns a warning if the revocation file has the list of a CA that is not trusted.
+    #[must_use]
+    pub fn revocation_warning(&self) -> Option<String> {
+        let loaded = self.loaded();
+        let cas = loaded.verifier.cas.newest().map(|ca| &ca.certificate);
+        let known = Vec::from_iter(cas.chain(loaded.presented()));
+        let issuer = loaded.verifier.revoked.unknown_issuer(&known)?;
+        Some(format!(
+            "its revocation file has a list of {issuer:?}, which is not a trusted CA: use the list \
+             of the CA that signs the certificates. If that is an intermediate CA, add it to the CA \
+             file"
+        ))
     }
 
     /// Returns whether a client's DER-encoded certificate is accepted at `now`, in seconds

@@ -46,6 +46,7 @@ use self::peer::PeerNames;
 pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;
 pub use self::reload::{RELOAD_PERIOD, generation};
+pub use self::revoked::Revoked;
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 pub const FIRST_BYTE: u8 = 0x16;

@@ -7,7 +7,8 @@ use rustls::Connection;
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::{Certificate, Side};
-use super::revoked::IssuerName;
+use super::credential::lock;
+use super::revoked::Revoked;
 use super::{Credential, HandshakeState, Tls, host_of, unix_now};
 
 /// The names in the certificates that a peer has presented.
@@ -16,8 +17,12 @@ pub(super) struct PeerNames {
     common_name: Option<Arc<str>>,
     /// The issuer and serial number of the peer's certificate, followed by those of the presented
     /// CAs.
-    serials: Vec<(IssuerName, String)>,
+    serials: Vec<(String, String)>,
+    /// When the peer's certificate expires, in seconds since 1970.
+    expires: i64,
 }
+
+const MISSING: &str = "a client certificate is required: pass one, with its key";
 
 impl Tls {
     /// Returns the account and user that the client of an accepted connection has proven with its
@@ -31,15 +36,52 @@ impl Tls {
         if !verifier.has_ca_file() {
             return Ok(Certified::default());
         }
-        let peer =
-            self.peer_names().ok_or("a client certificate is required: pass one, with its key")?;
-        self.recheck()?;
+        let peer = self.peer_names().ok_or(MISSING)?;
+        self.recheck_client()?;
         let account = match &peer.common_name {
             Some(name) => Account::of_user(name),
             None => Account::named(&format!("certificate/{}", peer.serials[0].1)),
         };
         let user = if verifier.policy.names_users { peer.common_name.clone() } else { None };
         Ok(Certified { account, user })
+    }
+
+    /// Like [`identify`](Self::identify), for a peer that claims to be a node. The revocations of the
+    /// cluster do not apply to it.
+    ///
+    /// # Errors
+    /// Returns the message for the peer if its certificate is missing, or is no longer accepted.
+    pub fn identify_node(&self) -> Result<(), &'static str> {
+        if !self.loaded.verifier.has_ca_file() {
+            return Ok(());
+        }
+        self.peer_names().ok_or(MISSING)?;
+        self.recheck()
+    }
+
+    /// Like [`recheck`](Self::recheck), and also checks that the cluster has not revoked the
+    /// certificate.
+    ///
+    /// # Errors
+    /// Returns the reason to close the connection.
+    pub fn recheck_client(&self) -> Result<(), &'static str> {
+        self.recheck()?;
+        self.check_not_in(&lock(&self.loaded.verifier.revoked_clients))
+    }
+
+    fn check_not_in(&self, revoked: &Revoked) -> Result<(), &'static str> {
+        let mut serials = self.peer_names().into_iter().flat_map(|peer| &peer.serials);
+        if serials.any(|(ca, serial)| revoked.contains(ca, serial)) {
+            return Err("the certificate was revoked: request a new one");
+        }
+        Ok(())
+    }
+
+    /// Returns when the peer's certificate expires, in seconds since 1970, with its common name and
+    /// its serial number.
+    pub fn peer_expiry(&self) -> Option<(i64, &str, &str)> {
+        let PeerNames { common_name, serials, expires } = self.peer_names()?;
+        Some((*expires, common_name.as_deref().unwrap_or_default(), &serials[0].1))
     }
 
     /// Checks that no reload since the start of this connection has withdrawn the trust in its
@@ -60,12 +102,7 @@ impl Tls {
         if !self.may_seal() {
             return Err("the revocation list has changed during the handshake");
         }
-        match self.peer_names() {
-            Some(peer) if peer.serials.iter().any(|(ca, serial)| revoked.contains(ca, serial)) => {
-                Err("the certificate was revoked")
-            }
-            _ => Ok(()),
-        }
+        self.check_not_in(revoked)
     }
 
     /// Returns whether a new connection with `credential` would differ from this one, because
@@ -114,9 +151,10 @@ impl Tls {
         let shown = self.peer_chain()?;
         let read = || {
             let chain = shown.iter().map(Certificate::read).collect::<Option<Vec<_>>>()?;
-            let common_name = chain.first()?.common_name.clone();
+            let Certificate { common_name, expires, .. } = chain.first()?;
             Some(PeerNames {
-                common_name,
+                common_name: common_name.clone(),
+                expires: *expires,
                 serials: chain.into_iter().map(|one| (one.issuer_name, one.serial)).collect(),
             })
         };

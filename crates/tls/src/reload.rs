@@ -13,7 +13,7 @@ use std::time::Duration;
 use kvstore_core::worker::ThreadGroup;
 
 use super::credential::{Credential, CredentialError, Loaded, Part, lock};
-use super::unix_now;
+use super::{Revoked, unix_now};
 
 /// How often the files of a credential are read.
 pub const RELOAD_PERIOD: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 static GENERATION: AtomicU64 = AtomicU64::new(0);
 
 /// Returns a number that changes whenever a credential of this process is reloaded with new
-/// contents. An event loop must then call [`Tls::recheck`](super::Tls::recheck) for its open
+/// contents, or gets new revocations. An event loop must then call [`Tls::recheck`](super::Tls::recheck) for its open
 /// connections.
 pub fn generation() -> u64 {
     GENERATION.load(Ordering::Acquire)
@@ -148,6 +148,16 @@ impl Credential {
         let previous = std::mem::replace(&mut *lock(&self.0.last_error), errors.join(". "));
         for error in errors.iter().filter(|error| !previous.contains(*error)) {
             log::warn!("{error}");
+        }
+    }
+
+    /// Replaces the certificates that the cluster has revoked, which a listener rejects from clients.
+    pub fn set_revoked_clients(&self, revoked: Revoked) {
+        let loaded = self.loaded();
+        let mut current = lock(&loaded.verifier.revoked_clients);
+        if *current != revoked {
+            *current = revoked;
+            GENERATION.fetch_add(1, Ordering::Release);
         }
     }
 

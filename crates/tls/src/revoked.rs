@@ -1,42 +1,65 @@
-//! Certificate revocation lists (CRLs).
+//! Revoked certificates, from certificate revocation lists (CRLs) or from the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use encoding_rs::UTF_8;
+use kvstore_core::types::account::Account;
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
-use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Name};
+use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
-use super::certificate::{serial_text, text_of};
+use super::certificate::{Certificate, name_text, serial_text};
 
 const BEGIN: &str = "-----BEGIN X509 CRL";
 
-/// The name of a CA. Two names are equal if they differ only in their string types, case or spacing,
-/// because a CA need not spell its name alike in its certificates and its lists (RFC 5280, 7.1).
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct IssuerName(Vec<String>);
-
-impl IssuerName {
-    pub(super) fn new(name: &X509Name<'_>) -> Self {
-        let parts = name.iter_attributes().map(|part| {
-            let text = text_of(part).unwrap_or_default().to_lowercase();
-            format!("{}={}", part.attr_type(), String::from_iter(text.split_whitespace()))
-        });
-        Self(parts.collect())
-    }
+/// Returns the form in which the names of CAs are compared. It ignores case and spacing, because a
+/// CA need not spell its name alike in its certificates and its lists (RFC 5280, 7.1).
+fn comparable(name: &str) -> String {
+    name.to_lowercase().split_whitespace().collect()
 }
 
-/// The revoked serial numbers of each CA. Those under `None` are revoked for every CA.
-#[derive(Debug, Default)]
-pub(super) struct Revoked(BTreeMap<Option<IssuerName>, BTreeSet<String>>);
+/// A set of revoked certificates.
+#[derive(Debug, Default, PartialEq)]
+pub struct Revoked {
+    /// The serial numbers of each CA. Those under `None` are revoked for every CA.
+    serials: BTreeMap<Option<String>, BTreeSet<String>>,
+    /// The CAs whose lists were read, as those spell them.
+    issuers: BTreeSet<String>,
+    /// A hash that is equal for lists of the same certificates, and 0 for an empty one.
+    pub(super) digest: u64,
+}
 
 impl Revoked {
+    /// Returns the set of the certificates with these names of issuers and serial numbers.
+    pub fn of<'a>(certificates: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut revoked = Self::default();
+        for (issuer, serial) in certificates {
+            revoked.serials.entry(Some(comparable(issuer))).or_default().insert(serial.to_owned());
+        }
+        revoked
+    }
+
     /// Returns whether the certificate that `issuer` has given the number `serial` is revoked.
-    pub(super) fn contains(&self, issuer: &IssuerName, serial: &str) -> bool {
-        self.0.iter().any(|(ca, serials)| {
-            ca.as_ref().is_none_or(|ca| ca == issuer) && serials.contains(serial)
+    pub fn contains(&self, issuer: &str, serial: &str) -> bool {
+        self.serials.iter().any(|(ca, serials)| {
+            serials.contains(serial) && ca.as_ref().is_none_or(|ca| *ca == comparable(issuer))
         })
+    }
+
+    /// Returns the issuer of a list that is neither one of the `known` certificates nor has issued
+    /// one.
+    pub(super) fn unknown_issuer(&self, known: &[&Certificate]) -> Option<&String> {
+        let names = known.iter().flat_map(|it| [&it.subject_name, &it.issuer_name]);
+        let names = BTreeSet::from_iter(names.map(|name| comparable(name)));
+        self.issuers.iter().find(|issuer| !names.contains(&comparable(issuer)))
+    }
+
+    fn compute_digest(&self) -> u64 {
+        let entries = self.serials.iter().flat_map(|(ca, serials)| {
+            serials.iter().map(move |serial| format!("{serial} {}", ca.as_deref().unwrap_or("")))
+        });
+        entries.fold(0, |sum, entry| sum.wrapping_add(Account::named(&entry).0))
     }
 }
 
@@ -63,9 +86,11 @@ pub(super) fn read(bytes: &[u8]) -> Result<Revoked, &'static str> {
         // side.
         let mut extensions = list.iter_revoked_certificates().flat_map(|entry| entry.extensions());
         let is_indirect = extensions.any(|extension| extension.oid == OID_X509_EXT_ISSUER);
-        let issuer = (!is_indirect).then(|| IssuerName::new(list.issuer()));
+        let issuer = (!is_indirect).then(|| name_text(list.issuer()));
         let serials = list.iter_revoked_certificates().map(|entry| serial_text(entry.raw_serial()));
-        revoked.0.entry(issuer).or_default().extend(serials);
+        revoked.serials.entry(issuer.as_deref().map(comparable)).or_default().extend(serials);
+        revoked.issuers.extend(issuer);
     }
+    revoked.digest = revoked.compute_digest();
     Ok(revoked)
 }

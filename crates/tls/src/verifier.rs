@@ -1,7 +1,7 @@
 //! Decides whether a peer's certificate is accepted, on behalf of `rustls`.
 
 use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -12,6 +12,7 @@ use rustls::{
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::certificate::{Certificate, Side, has_unsupported_rsa_key, parse};
+use super::credential::lock;
 use super::revoked::Revoked;
 use super::trust::{TrustedCas, Untrusted};
 use super::{Policy, Role, provider, seconds};
@@ -51,7 +52,11 @@ pub(super) struct Verifier {
     /// The names of the CAs in the CA file. A listener sends them to each client, which uses them
     /// to select its certificate. Empty if there is no CA file.
     pub(super) subjects: Vec<DistinguishedName>,
+    /// The certificates in the revocation file.
     pub(super) revoked: Arc<Revoked>,
+    /// The certificates that the cluster has revoked. All reloads of a credential share them. They
+    /// never apply to a member, because the others could then lack the majority to lift them.
+    pub(super) revoked_clients: Arc<Mutex<Revoked>>,
 }
 
 impl Verifier {
@@ -89,7 +94,12 @@ impl Verifier {
             _ => return Err(too_long()),
         };
         self.cas.verify(side, leaf, between, now)?;
-        let is_revoked = |one: &&Certificate| self.revoked.contains(&one.issuer_name, &one.serial);
+        // On a node's port, only the hello after the handshake tells a client from a member.
+        let is_client = side == Side::Client && self.policy.role == Role::Gateway;
+        let is_revoked = |Certificate { issuer_name, serial, .. }: &&Certificate| {
+            self.revoked.contains(issuer_name, serial)
+                || is_client && lock(&self.revoked_clients).contains(issuer_name, serial)
+        };
         if let Some(revoked) = [leaf].into_iter().chain(presented).find(is_revoked) {
             let message = format!("{revoked} was revoked: use another certificate");
             return Err(Untrusted { error: CertificateError::Revoked, message });

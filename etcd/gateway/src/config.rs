@@ -37,8 +37,8 @@ pub struct Flags {
     endpoints: Vec<String>,
     #[command(flatten, next_help_heading = "Connecting to the nodes")]
     dial: DialFlags,
-    /// The address on which to serve etcd's clients. Without TLS, authentication or --insecure, only
-    /// this Unix account and root are served [default: 127.0.0.1:2379]
+    /// The address on which to serve etcd's clients. Without --trusted-ca-file, authentication or
+    /// --insecure, only this Unix account and root are served, and only on loopback [default: 127.0.0.1:2379]
     #[arg(long, value_name = "[HOST:]PORT", help_heading = "Serving clients")]
     listen: Option<String>,
     #[command(flatten, next_help_heading = "TLS for clients")]
@@ -47,9 +47,9 @@ pub struct Flags {
     /// List all gateways that those clients share [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]", help_heading = "Serving clients")]
     advertise: Vec<String>,
-    /// Serve plain text to other Unix accounts, and on an address other than loopback. Anyone who
-    /// can connect can then read and write keys
-    #[arg(long, conflicts_with = "cert_file", help_heading = "TLS for clients")]
+    /// Serve every caller while authentication is off, and allow plain text on an address other than
+    /// loopback. Anyone who can connect can then read and write keys
+    #[arg(long, conflicts_with = "trusted_ca_file", help_heading = "TLS for clients")]
     insecure: bool,
     /// An extra plain-text address for probes and Prometheus that serves only /health, /livez,
     /// /readyz and /metrics
@@ -129,7 +129,8 @@ impl Flags {
         ensure!(
             is_loopback || self.insecure || serves_tls,
             "--listen {listen} is not a loopback address, so anyone who can connect could read and \
-             write keys: add --cert-file, or --insecure to allow that"
+             write keys: add --cert-file, --key-file and --trusted-ca-file, or --insecure to allow \
+             that"
         );
         let http = self.http.as_deref().map(|text| http_endpoint(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
@@ -151,14 +152,17 @@ impl Flags {
             .context("--limit")?;
         let unavailable = |error: CredentialError| Unavailable(error.to_string());
         let tls = dial_files.as_ref().map(Credential::read).transpose().map_err(unavailable)?;
-        let service = ServiceConfig { endpoints, tls, advertise, member: None, limits, tuning };
+        let policy = Policy { role: Role::Gateway, ..Policy::default() };
+        let listen_tls = self.listen_tls.open(policy).map_err(unavailable)?;
+        let service =
+            ServiceConfig { endpoints, tls, listen_tls, advertise, member: None, limits, tuning };
         // Restrict the host names in requests only on a plain-text loopback listener, which a web
         // page could otherwise reach under its own name. With TLS, the browser checks the name
         // itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
         let address = ListenAddress::Tcp(listen);
-        let is_private = !serves_tls && !self.insecure;
+        let is_private = self.listen_tls.trusted_ca_file.is_none() && !self.insecure;
         let listen = Endpoint {
             address,
             kind: ListenerKind::Main,
@@ -169,10 +173,6 @@ impl Flags {
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             port_options: PortOptions::default(),
-            listen_tls: self
-                .listen_tls
-                .open(Policy { role: Role::Gateway, ..Policy::default() })
-                .map_err(unavailable)?,
             metrics_hosts: hosts.clone(),
             hosts,
             max_streams: None,

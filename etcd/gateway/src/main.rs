@@ -34,7 +34,7 @@ Examples:
     kv_gateway --port 9001,9002,9003
   Use TLS towards both the nodes and the clients:
     kv_gateway --endpoints https://db1:9001 --cacert ca.crt --listen 10.0.0.5:2379 \\
-      --cert-file gateway.crt --key-file gateway.key";
+      --cert-file gateway.crt --key-file gateway.key --trusted-ca-file ca.crt";
 
 /// Serves etcd's v3 API, as gRPC and JSON, from a kvstore cluster.
 #[derive(Debug, Parser)]

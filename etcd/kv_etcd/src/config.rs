@@ -74,7 +74,6 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
     let budget = Budget::for_memory(settings.memory_bytes);
     let max_clients = if listen_tls.is_some() { budget.tls_clients } else { budget.plain_clients };
     Ok(Config {
-        listen_tls,
         listen: endpoints(settings)?,
         port_options: port_options(settings),
         hosts: settings.hosts.clone(),
@@ -83,6 +82,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
         service: ServiceConfig {
             endpoints: vec![local_node::ENDPOINT.to_owned()],
             tls: None,
+            listen_tls,
             advertise: member.attributes.client_urls.clone(),
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes, settings.tuning.max_write_bytes)

@@ -115,7 +115,13 @@ fn contents(source: &Source) -> String {
         "\nAuthentication is off in this data. If the old cluster turned it on later, start once \
          with --root-password-file and --reset-root-password."
     };
-    format!("(keys: {}, sessions: {}){notes}{access}", state.key_count(), state.session_count())
+    format!(
+        "(keys: {}, sessions: {}){notes}{access}\nThis data has {} revoked certificates. Repeat any \
+         later `kv_client certificate revoke`, and any later change of a user.",
+        state.key_count(),
+        state.session_count(),
+        state.users().revocations().len()
+    )
 }
 
 fn summary(revision: Revision, contents: &str, config: &ServerConfig, start: &str) -> String {

@@ -27,8 +27,7 @@ impl Replica {
     }
 
     /// Notes that this node would bootstrap alone if its data directory were empty. It then adds no
-    /// member while it is the only voter, and warns if it has other members. Both messages end with
-    /// `advice`.
+    /// member, and its refusal ends with `advice`.
     pub fn note_lone_bootstrap(&mut self, advice: &'static str) {
         self.membership.reconfiguration.join_advice = Some(advice);
     }
@@ -54,7 +53,18 @@ impl Replica {
             R::Snapshot => {
                 return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
             }
-            R::Export(step) => return self.on_export_step(now, pending, step),
+            R::ExportAs { step: ExportStep::Begin, .. } => {
+                return Err(RequestError::Malformed("an ordinary export needs a login".to_owned()));
+            }
+            R::Journal(JournalRequest::ReadAs { .. }) | R::ExportAs { .. }
+                if !self.authorizer().is_open() =>
+            {
+                self.authorizer().check_users_are_known()?;
+                return self.authentication.passwords.push(pending);
+            }
+            R::Export(step) | R::ExportAs { step, .. } => {
+                return self.on_export_step(now, pending, step);
+            }
             R::RecordBackup => {
                 self.observations.counters.last_backup = Some(now);
                 ResponseBody::BackupRecorded
@@ -63,10 +73,6 @@ impl Replica {
                 let request = TopRequest { client: waiter.client, id: waiter.request, after };
                 self.observations.top_requests.push(request);
                 return Ok(());
-            }
-            R::Journal(JournalRequest::ReadAs { .. }) if !self.authorizer().is_open() => {
-                self.authorizer().check_users_are_known()?;
-                return self.authentication.passwords.push(pending);
             }
             R::Journal(request) => {
                 let user = audit::user_of(&pending.author, self.state.users());
@@ -141,7 +147,7 @@ impl Replica {
 
     /// Serves one request of an export. The caller must already have waited for the read index of
     /// an `ExportStep::Begin`.
-    fn on_export_step(
+    pub(super) fn on_export_step(
         &mut self,
         now: Instant,
         pending: PendingRequest,

@@ -232,6 +232,7 @@ impl Replica {
             | R::Transfer { .. }
             | R::Snapshot
             | R::Export(_)
+            | R::ExportAs { .. }
             | R::RecordBackup
             | R::Top { .. }
             | R::Journal(_) => return self.administer(now, waiter, pending, work_bytes),
@@ -313,7 +314,7 @@ fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
             true
         }
         // This may save the last copy of the data, so `can_export_log` has its only conditions.
-        (Permission::Local, R::Export(ExportStep::BeginLocal)) => false,
+        (Permission::Local, R::Export(ExportStep::BeginLocal) | R::ExportAs { .. }) => false,
         (Permission::Read, _) => timing == Timing::Read,
         (Permission::Local, _) => body.properties().route == Route::Given,
         (Permission::Vote | Permission::Campaign | Permission::Relay | Permission::Reveal, _) => {

@@ -271,7 +271,8 @@ impl Replica {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
         let is_lagging = self.pacer.is_lagging() && !self.raft.status().is_quarantined();
-        self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
+        let flags = (is_lagging, self.reports_root_password());
+        self.membership.send_status(now, &self.space, flags, &self.raft, transport);
     }
 
     /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees

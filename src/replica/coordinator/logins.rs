@@ -1,15 +1,19 @@
 //! Completes logins once their passwords have been checked, and proposes the background commands
 //! about users, such as token renewals.
 
+use std::collections::BTreeSet;
+
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
+use kvstore_core::types::in_words;
 use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
-use kvstore_protocol::client::{Command, RequestBody, RequestResult, ResponseBody};
-use kvstore_protocol::peer::PeerMessage;
+use kvstore_protocol::client::{Command, RequestBody, RequestError, RequestResult, ResponseBody};
+use kvstore_protocol::peer::{PeerMessage, PeerStatus};
 use kvstore_raft::{Priority, ProposeError};
 
 use super::Replica;
+use crate::replica::membership::Members;
 use crate::replica::requests::{PendingRequest, digest_of};
 use crate::replica::transport::{ClientConnection, Transport, busy};
 use crate::replica::users::ViewerLogin;
@@ -76,6 +80,29 @@ impl Replica {
         }
     }
 
+    /// Returns whether this node tells the other members that it has a root password.
+    pub(super) fn reports_root_password(&self) -> bool {
+        self.authentication.upkeep.was_given_root_password
+            && self.cluster_version() >= PeerStatus::ROOT_PASSWORD_VERSION
+    }
+
+    /// Fails if a member is known to have a root password. Without authentication, it would serve
+    /// until its next start, and a power cut would then keep the cluster down.
+    pub(super) fn check_may_disable_authentication(&self) -> RequestResult {
+        let Members { with_root_password, names, .. } = &self.membership.members;
+        let local = self.reports_root_password().then(|| self.raft.member());
+        let nodes = BTreeSet::from_iter(with_root_password.iter().chain(&local).map(|it| it.id));
+        if nodes.is_empty() || !self.state.users().is_enabled() {
+            return Ok(());
+        }
+        let nodes = Vec::from_iter(nodes.into_iter().map(|id| format!("node {}", names.label(id))));
+        Err(RequestError::Members(format!(
+            "a node that has a root password does not start while authentication is off. First \
+             remove the root password from the settings of {}, and restart one node at a time",
+            in_words(&nodes)
+        )))
+    }
+
     pub(super) fn upkeep_deadline(&self) -> Option<Instant> {
         self.authentication
             .upkeep
@@ -95,7 +122,7 @@ impl Replica {
     }
 
     /// Completes a request whose password work has succeeded. For a login, proposes its token.
-    /// Otherwise responds with the journal, or with the hash of a new password.
+    /// Otherwise serves the journal or an export, or responds with the hash of a new password.
     fn on_password_matched(
         &mut self,
         now: Instant,
@@ -103,7 +130,9 @@ impl Replica {
         hash: Secret,
     ) -> RequestResult {
         let waiter = pending.waiter();
-        if let RequestBody::Journal(JournalRequest::ReadAs { name, .. }) = &pending.request.body {
+        if let RequestBody::Journal(JournalRequest::ReadAs { name, .. })
+        | RequestBody::ExportAs { name, .. } = &pending.request.body
+        {
             // The users may have changed while the password was being checked.
             self.authorizer().check_users_are_known()?;
             if self.state.users().hash_of(name) != Some(&hash) {
@@ -113,6 +142,9 @@ impl Replica {
             if let Err(error) = self.state.require_root(&pending.author) {
                 self.respond(waiter, self.authorizer().rejection(&pending, error.into()));
                 return Ok(());
+            }
+            if let RequestBody::ExportAs { step, .. } = pending.request.body {
+                return self.on_export_step(now, pending, step);
             }
             let recorder = &mut self.observations.event_log.recorder;
             let journal = recorder.serve(now, self.raft.term(), JournalRequest::Read, None)?;

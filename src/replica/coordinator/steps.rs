@@ -78,6 +78,7 @@ impl Replica {
 
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
     pub(super) fn send_responses(&mut self, transport: &mut dyn Transport) {
+        transport.follow_users(self.state.users());
         self.relay.send(self.cluster_version(), &mut self.responses, transport);
         self.responses.send(transport);
     }

@@ -3,6 +3,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_protocol::client::journal::Action;
+use kvstore_protocol::client::users::UserChange;
 use kvstore_protocol::client::{
     Command, Operation, RequestBody, RequestResult, ResponseBody, Write,
 };
@@ -55,6 +56,11 @@ impl Replica {
             waiter.trace.start(now, Progress::Proposed(index));
             self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
+        }
+        if let Operation::ChangeUsers(change) = &write.operation
+            && **change == UserChange::Disable
+        {
+            self.check_may_disable_authentication()?;
         }
         self.space.check_write(
             &write.operation,

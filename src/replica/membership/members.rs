@@ -41,6 +41,8 @@ pub(crate) struct Members {
     /// For each member, the peers that it is connected to and its program version, from its last
     /// status message.
     notices: LiteMap<Member, (Vec<Member>, String)>,
+    /// The members whose last status message says that they were started with a root password.
+    pub(crate) with_root_password: BTreeSet<Member>,
     /// For each connected member, when it connected and which cluster versions it supports.
     linked: LiteMap<Member, (Instant, VersionRange)>,
     /// A counter that is incremented whenever a member reports a different set of peer connections.
@@ -105,6 +107,7 @@ impl Members {
         self.unstored.retain(|(other, _)| *other != member);
         self.unpublished.retain(|(other, _)| *other != member);
         self.notices.remove(&member);
+        self.with_root_password.remove(&member);
     }
 
     /// Records the peer connections and the program version that `member` reports in its status
@@ -112,6 +115,11 @@ impl Members {
     pub(super) fn on_status(&mut self, member: Member, status: &PeerStatus) {
         let before = self.notices.insert(member, (status.links.clone(), status.version.clone()));
         self.links_version += u64::from(before.is_none_or(|(links, _)| links != status.links));
+        if status.has_root_password {
+            self.with_root_password.insert(member);
+        } else {
+            self.with_root_password.remove(&member);
+        }
     }
 
     /// Returns the nodes to which other members report having a connection. Only reports from

@@ -25,7 +25,7 @@ mod upgrade;
 
 pub(super) use change_log::ChangeLog;
 pub use contact::{Contact, ContactOf};
-pub(super) use goals::second_cluster_risk;
+pub(crate) use goals::second_cluster_risk;
 use join::JoinState;
 pub(super) use join::Removal;
 use kvstore_core::time::{Duration, Instant};

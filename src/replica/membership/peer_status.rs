@@ -89,7 +89,7 @@ impl Membership {
         &mut self,
         now: Instant,
         space: &Space,
-        is_lagging: bool,
+        (is_lagging, has_root_password): (bool, bool),
         raft: &Raft,
         transport: &mut dyn Transport,
     ) {
@@ -127,6 +127,7 @@ impl Membership {
             version,
             is_lagging,
             capacity: space.capacity(),
+            has_root_password,
         });
         for to in std::mem::take(&mut self.announcements.newcomers) {
             transport.send(to, &message);

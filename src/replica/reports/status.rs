@@ -1,11 +1,10 @@
 //! The node's status, warnings and metrics.
 
 use kvstore_core::time::Instant;
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning, WarningKind};
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
 
 use super::Reports;
 use super::counters::Counters;
-use crate::replica::membership::second_cluster_risk;
 use crate::replica::memory::retention_limit;
 use crate::replica::requests::Place;
 use crate::replica::transport::resource_usage;
@@ -42,6 +41,7 @@ impl<'a> Reports<'a> {
             resources: self.resources(),
             names: self.membership.names(self.raft),
             warnings: self.warnings(now),
+            revocation_file: None, // Filled in by the transport.
         }
     }
 
@@ -52,19 +52,8 @@ impl<'a> Reports<'a> {
             .chain(self.observations.warning.clone())
             .chain(self.divergence.warnings(self.raft.member(), self.names()))
             .chain(self.space.warnings(self.raft, self.state, self.names()))
-            .chain(self.bootstrap_warning())
             .chain(self.slowness.warnings(now))
             .collect()
-    }
-
-    /// Returns a warning if this node has other members, but would bootstrap without them.
-    fn bootstrap_warning(&self) -> Option<Warning> {
-        let advice = self.membership.reconfiguration.join_advice?;
-        let member = self.raft.member().id;
-        (self.raft.log().configuration()?.records().len() > 1).then(|| {
-            let message = second_cluster_risk(&self.names().label(member), advice);
-            Warning { kind: WarningKind::Unsafe, member, message }
-        })
     }
 
     /// Returns whether this node knows of a member, possibly itself, that is quarantined or has

@@ -6,6 +6,7 @@ mod trace;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus, Warning};
 use kvstore_protocol::peer::PeerMessage;
+use kvstore_store::Users;
 use kvstore_wire::entry::Member;
 pub(crate) use responses::reached_limit;
 pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, at_limit, busy};
@@ -68,6 +69,13 @@ pub trait Transport {
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()
     }
+    /// Returns a hash of the transport's revocation file, for `status`.
+    fn revocation_file(&self) -> Option<u64> {
+        None
+    }
+    /// Passes the applied users before any response. The transport must send nothing more to a client
+    /// whose certificate they revoke.
+    fn follow_users(&mut self, _users: &Users) {}
     /// Returns the problems that the replica cannot see, such as with connections, for `status`.
     fn warnings(&self) -> Vec<Warning> {
         Vec::new()

@@ -90,6 +90,7 @@ impl Responses {
                         .resources
                         .extend_from_slice(resources.get_or_insert_with(|| transport.resources()));
                     status.security = transport.security();
+                    status.revocation_file = transport.revocation_file();
                     status.warnings.extend(transport.warnings());
                     if let Err(waiting_for) = &mut status.cluster {
                         *waiting_for = transport.waiting_for();

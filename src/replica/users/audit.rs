@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use kvstore_protocol::client::users::{Access, Author, UserChange, UserCommand};
+use kvstore_protocol::client::users::{Access, Author, Revocation, UserChange, UserCommand};
 use kvstore_protocol::client::{Command, KeyRange, Operation, RangeEnd};
 use kvstore_store::Users;
 
@@ -84,6 +84,12 @@ fn describe_change(change: &UserChange) -> String {
         }
         UserChange::Revoke(role, keys) => {
             format!("permission revoked role={role:?} {}", describe_keys(keys))
+        }
+        UserChange::RevokeCertificate(Revocation { issuer, serial, name }) => {
+            format!("certificate revoked name={name:?} issuer={issuer:?} serial={serial:?}")
+        }
+        UserChange::LiftRevocation(Revocation { issuer, serial, name }) => {
+            format!("revocation lifted name={name:?} issuer={issuer:?} serial={serial:?}")
         }
     }
 }

@@ -9,7 +9,7 @@
 //! | an open watch | after each change of the users, before any further event |
 //! | any other request for the leader | on arrival, once inherited user changes are applied |
 //! | a batch of renewals | likewise, but separately for each lease |
-//! | a read of the journal with a password | after bcrypt, against the applied users |
+//! | a read of the journal, or an export, with a password | after bcrypt, against the applied users |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
@@ -185,13 +185,16 @@ pub(crate) fn is_checked_only_by_leader(body: &RequestBody) -> bool {
 }
 
 /// Returns whether a request is served without a user. Clients need the status to find the leader,
-/// before they can log in. A one-way request cannot be rejected. A read of the journal with a
-/// password is checked when it is served.
+/// before they can log in. A one-way request cannot be rejected. A request with a password of
+/// its own is checked when it is served.
 fn needs_no_user(pending: &PendingRequest) -> bool {
     let body = &pending.request.body;
     is_status(body) && pending.request.options.requester.proof.is_none()
         || body.has(Flag::OneWay)
-        || matches!(body, RequestBody::Journal(JournalRequest::ReadAs { .. }))
+        || matches!(
+            body,
+            RequestBody::Journal(JournalRequest::ReadAs { .. }) | RequestBody::ExportAs { .. }
+        )
 }
 
 /// Returns whether every user may make a request.

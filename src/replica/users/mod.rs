@@ -107,6 +107,8 @@ impl Authentication {
 #[derive(Default)]
 pub(super) struct UserUpkeep {
     options: UserOptions,
+    /// Whether the node was started with a root password, even one that is set by now.
+    pub(super) was_given_root_password: bool,
     /// Whether the cluster has had users, but has authentication off. The root password then stays
     /// in `options`, so that the node serves no data until it has exited.
     pub(super) is_root_password_futile: bool,
@@ -120,7 +122,7 @@ pub(super) struct UserUpkeep {
 
 impl UserUpkeep {
     pub(super) fn new(options: UserOptions) -> Self {
-        Self { options, ..Self::default() }
+        Self { was_given_root_password: options.root_hash.is_some(), options, ..Self::default() }
     }
 
     /// Returns the token TTL to put in log entries, in milliseconds. It exceeds the configured TTL

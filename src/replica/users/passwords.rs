@@ -234,6 +234,7 @@ impl Passwords {
 fn caller_of(pending: &PendingRequest) -> Caller {
     match pending.request.body {
         RequestBody::LogIn { caller, .. }
+        | RequestBody::ExportAs { caller, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => caller,
         _ => Caller::NONE,
     }
@@ -243,6 +244,7 @@ fn caller_of(pending: &PendingRequest) -> Caller {
 fn parts_of(pending: &PendingRequest) -> (&str, &Secret, Option<u128>) {
     match &pending.request.body {
         RequestBody::LogIn { name, password, .. }
+        | RequestBody::ExportAs { name, password, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { name, password, .. }) => {
             (name, password, None)
         }

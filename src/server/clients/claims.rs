@@ -30,6 +30,7 @@ pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Op
         // Set the caller's host from the connection. A client could otherwise avoid the pause after
         // a wrong password by inventing hosts.
         RequestBody::LogIn { caller, .. }
+        | RequestBody::ExportAs { caller, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => {
             // The address is unknown only if the connection has already been reset.
             let address = address.unwrap_or(([0; 4], 0).into());

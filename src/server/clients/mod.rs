@@ -331,6 +331,7 @@ impl Clients {
         } else {
             connections.recognise_client(id, client.account)?;
         }
+        connections.note_client(id);
         self.sampler.on_hello(id, address, client.certified.user.clone(), client.is_proxy);
         self.clients.insert(id, client);
         self.ungreeted.insert(id);

@@ -2,6 +2,7 @@
 //! simulator therefore does not run.
 
 mod journal;
+mod listen_name;
 mod monitoring;
 mod revision_clock;
 
@@ -14,6 +15,7 @@ use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_protocol::client::{Warning, WarningKind};
 
 pub(super) use self::journal::JournalUpkeep;
+pub(super) use self::listen_name::ListenName;
 pub(super) use self::monitoring::Monitoring;
 use self::revision_clock::lead_over_clock;
 pub use self::revision_clock::revision_at;
@@ -44,6 +46,7 @@ pub(super) struct Housekeeping {
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
     pub(super) journal: JournalUpkeep,
+    pub(super) listen_name: Option<ListenName>,
     pub(super) monitoring: Option<Monitoring>,
 }
 
@@ -87,6 +90,9 @@ impl Server {
         }
         self.housekeeping.check_directory_at = now + DIRECTORY_PERIOD;
         self.check_clock(SystemTime::UNIX_EPOCH + unix_time);
+        if let Some(name) = &mut self.housekeeping.listen_name {
+            name.check(now, &self.reactor.names);
+        }
         let (replica, bus) = (&mut self.node.replica, &self.node.bus);
         replica.check_directory();
         let mut status = replica.reports().status(now);

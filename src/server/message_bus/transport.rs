@@ -4,6 +4,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus, Warning};
 use kvstore_protocol::peer::PeerMessage;
+use kvstore_store::Users;
 use kvstore_wire::MAX_PEER_FRAME_BYTES;
 use kvstore_wire::entry::Member;
 use kvstore_wire::frame::HEADER_BYTES;
@@ -29,6 +30,9 @@ impl Transport for MessageBus {
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
+        if self.connections.is_unwanted(ConnectionId::from_u64(client.0)) {
+            return;
+        }
         let hidden =
             if self.is_confined(client) { response.with_addresses(String::clear) } else { None };
         let response = hidden.as_ref().unwrap_or(response);
@@ -37,6 +41,9 @@ impl Transport for MessageBus {
     }
 
     fn stream(&mut self, client: ClientConnection, response: &Response) {
+        if self.connections.is_unwanted(ConnectionId::from_u64(client.0)) {
+            return;
+        }
         self.trace.note(|| Activity::Streamed);
         self.clients.sampler.on_frame(client, response);
         self.clients.stream(&mut self.connections, ConnectionId::from_u64(client.0), response);
@@ -116,8 +123,21 @@ impl Transport for MessageBus {
         self.connections.encryption.status()
     }
 
+    fn revocation_file(&self) -> Option<u64> {
+        self.connections.encryption.revocation_file()
+    }
+
+    fn follow_users(&mut self, users: &Users) {
+        if self.connections.encryption.follow_users(users) {
+            self.connections.find_unwanted();
+        }
+    }
+
     fn warnings(&self) -> Vec<Warning> {
-        let mut warnings = self.links.warnings(self.connections.now());
+        let now = self.connections.now();
+        let mut warnings = self.links.warnings(now);
+        warnings
+            .extend(self.connections.encryption.warnings(now, self.links.peers.view().local_id()));
         warnings.extend(self.handle.iter().flat_map(NodeHandle::warnings));
         warnings
     }

@@ -110,6 +110,11 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         .map_or("+Inf".to_owned(), |expires| expires.to_string());
     let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
     out.gauge("certificate_expiry_timestamp_seconds", help, expires);
+    let help = "When the certificate of a recent client expires, if that is within 30 days.";
+    out.family("gauge", "client_certificate_expiry_timestamp_seconds", help);
+    for (expires, certificate) in node.encryption.expiring_clients(node.now) {
+        out.sample_of("certificate", certificate, expires);
+    }
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
     let help =

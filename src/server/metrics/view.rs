@@ -9,6 +9,7 @@ use litemap::LiteMap;
 use super::turns::Turns;
 use super::{ElectionSteps, HandshakeCounts, LoopState, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
+use crate::server::conn::Encryption;
 
 /// The queries that the message bus responds to. The bus depends on this module, so using it
 /// through a trait avoids an import cycle.
@@ -29,6 +30,7 @@ pub(crate) struct NodeRef<'a> {
     pub(crate) network: &'a dyn NetworkMetrics,
     /// The message bus's latest clock reading. After a sync, it is later than the turn's start.
     pub(crate) now: Instant,
+    pub(crate) encryption: &'a Encryption,
     pub(crate) requests: &'a RequestCounts,
     pub(crate) handshakes: &'a HandshakeCounts,
     pub(crate) reached_limits: &'a LiteMap<String, u64>,
@@ -44,6 +46,7 @@ impl NodeRef<'_> {
         let mut status = self.replica.reports().status(self.now);
         status.resources.extend(self.network.resources());
         status.security = self.network.security();
+        status.revocation_file = self.encryption.revocation_file();
         status.warnings.extend(self.network.warnings());
         if let Err(waiting_for) = &mut status.cluster {
             *waiting_for = self.network.waiting_for();

@@ -21,7 +21,7 @@ use super::listen_address::{Listeners, Ports};
 use super::loading::LoadingResponder;
 use crate::replica::{self, Budget, Replica};
 use crate::server::event_loop::{Reactor, Server, WAKER};
-use crate::server::housekeeping::{Housekeeping, JournalUpkeep, Monitoring};
+use crate::server::housekeeping::{Housekeeping, JournalUpkeep, ListenName, Monitoring};
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
@@ -62,6 +62,7 @@ impl Server {
             has_warned_of_clock: false,
             report_at: handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
+            listen_name: ListenName::new(&config.listen, ports.address()?),
             monitoring: monitor
                 .map(|monitor| Monitoring::new(monitor, config.tenancy == Tenancy::OwnProcess)),
         };
@@ -124,12 +125,16 @@ fn create_node(
     if ports.encryption.credential().is_some() {
         replica.note_tls();
     }
-    let joins = config.bootstrap.join;
-    if let Some(advice) = config.join_advice.filter(|_| !joins && config.peers.is_empty()) {
-        replica.note_lone_bootstrap(advice);
-    }
     check_key(config, &replica, &key)?;
     check_lone_node(config, &replica)?;
+    let joins = config.bootstrap.join;
+    if let Some(advice) = config.join_advice.filter(|_| !joins && config.peers.is_empty()) {
+        if replica.configuration().is_some_and(|latest| latest.records().len() > 1) {
+            let node = replica.reports().names().label(node);
+            return Err(StartError::Grown(replica::second_cluster_risk(&node, advice)));
+        }
+        replica.note_lone_bootstrap(advice);
+    }
     responder.release_listeners();
     let now = clock.now();
     replica.journal().set_wall_clock(now, Clock::unix_time());

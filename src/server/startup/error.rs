@@ -36,6 +36,9 @@ pub enum StartError {
         /// The path of the data directory.
         directory: String,
     },
+    /// The node has other members, but its options would form a new cluster on an empty directory.
+    #[error("the cluster has other members, but {0}")]
+    Grown(String),
     /// The data directory's key cannot be read or created.
     #[error(transparent)]
     Key(#[from] kvstore_storage::OpenError),

@@ -1,7 +1,7 @@
 //! Loads a node's TLS credential and binds its ports, before the data directory is opened.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 
 use kvstore_net::{ListenerKind, Port, PortOptions, resolve};
 use kvstore_protocol::address;
@@ -78,6 +78,8 @@ pub fn take_ports(config: &ServerConfig, context: &NodeContext) -> Result<Ports,
         .iter()
         .map(|address| take_main(address))
         .collect::<Result<Vec<_>, _>>()?;
+    let bound = [&main].into_iter().chain(&further).map(Port::local_address);
+    warn_of_family(&config.advertise, &bound.collect::<Result<Vec<_>, _>>()?);
     let mut listeners = Vec::new();
     for port in [&main].into_iter().chain(&further) {
         listeners.push((ListenerKind::Main, port.try_clone()?));
@@ -111,6 +113,24 @@ fn warn_of_loopback_name(config: &ServerConfig, bound: SocketAddr) {
             "{host} is the loopback address {} on this machine, so {peer} cannot reach this node. \
              Give {host} the machine's network address in /etc/hosts, and restart the node",
             bound.ip()
+        );
+    }
+}
+
+/// Logs a warning if the node advertises only addresses of an IP version on which it does not listen.
+/// That is no error, because a proxy may translate between them.
+fn warn_of_family(advertise: &str, bound: &[SocketAddr]) {
+    let Ok(advertised) = resolve(advertise) else { return };
+    let serves = |bound: &SocketAddr, address: &SocketAddr| {
+        let [bound, address] = [bound, address].map(|it| it.ip().to_canonical());
+        bound.is_ipv6() == address.is_ipv6() || bound == Ipv6Addr::UNSPECIFIED
+    };
+    if !advertised.iter().any(|address| bound.iter().any(|bound| serves(bound, address))) {
+        let [listened, needed] = if bound[0].is_ipv6() { [6, 4] } else { [4, 6] };
+        log::warn!(
+            "this node advertises {advertise}, which is IPv{needed}, but listens only on IPv{listened} \
+             ({}), so nothing can reach it: listen on the host ::, which covers both",
+            bound[0]
         );
     }
 }

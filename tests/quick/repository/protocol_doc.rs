@@ -146,6 +146,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let written = |outcome, cached| ResponseBody::Written { outcome, cached };
     let mismatch = Outcome::Mismatch { current: Some(bytes("blue")), truncated: false };
     let status = NodeStatus {
+        revocation_file: None,
         id: NodeId(2),
         cluster: Ok(CLUSTER),
         role: RoleName::Follower,

@@ -403,6 +403,7 @@ impl Store {
 
     fn status(&self) -> NodeStatus {
         NodeStatus {
+            revocation_file: None,
             id: NodeId(1),
             cluster: Ok(ClusterId(7)),
             role: RoleName::Leader,

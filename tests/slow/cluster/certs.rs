@@ -6,13 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_testkit::certificates::{REVOCATION_LIST, credential, files, issue};
+use kvstore_testkit::certificates::{credential, files, issue};
 use kvstore_testkit::require_program;
-use kvstore_testkit::setup::{ProcessOutput, eventually, later, program, run};
+use kvstore_testkit::setup::{ProcessOutput, later, program, run};
 use kvstore_tls::{Credential, Policy, Role};
 use tempfile::TempDir;
-
-use crate::permissions::{kv_as, secured};
 
 /// Runs `kvstore certs` in `directory`.
 fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
@@ -21,10 +19,7 @@ fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {
     run(command, b"")
 }
 
-const GUIDES: &str = concat!(
-    include_str!("../../../docs/run.md"),
-    include_str!("../../../docs/reference/operations.md"),
-);
+const GUIDES: &str = include_str!("../../../docs/reference/operations.md");
 
 /// Returns the first shell script after `heading` in the guides.
 fn script(heading: &str) -> Result<&'static str> {
@@ -92,7 +87,7 @@ fn renewal_replaces_the_certificate_but_nothing_replaces_the_ca() -> Result<()> 
     let ca = fs::read(directory.join("ca.crt"))?;
     let second = renew("alice --days 30")?;
     assert!(first.serial != second.serial && second.common_name.as_deref() == Some("alice"));
-    assert_eq!([first, second].map(|one| (one.expires - one.begins) / 86_400), [366, 31]);
+    assert_eq!([first, second].map(|one| (one.expires - one.begins) / 86_400), [3651, 31]);
 
     for (words, why) in [
         (". ca", "must not be `ca`"),
@@ -193,22 +188,5 @@ fn signature_is_accepted_exactly_if_it_follows_the_advice_in_the_error() -> Resu
             }
         }
     }
-    Ok(())
-}
-
-#[test]
-fn documented_revocation_list_is_obeyed() -> Result<()> {
-    require_program("openssl");
-    let (cluster, directory) = secured(1)?;
-    issue(directory.path(), "alice")?;
-    let status = |user| kv_as(&cluster, directory.path(), user, "status");
-    ensure!(status("alice")?.status == 0);
-    let script = script("## Revoke a certificate")?;
-    ensure!(script.contains(REVOCATION_LIST));
-    shell(directory.path(), script)?;
-    eventually("a rejection", || {
-        status("alice").ok().filter(|status| status.stderr.contains("was revoked"))
-    })?;
-    ensure!(status("root")?.status == 0);
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::client::{BackupError, BackupOptions};
+use kvstore::client::{Access, BackupError, BackupOptions};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::setup::{bootstrapped, client_of, eventually, kv, prepared};
 
@@ -98,7 +98,7 @@ fn copy_comes_from_the_only_endpoint_and_from_no_other_member() -> Result<()> {
 }
 
 #[test]
-fn with_authentication_only_the_certificate_of_root_gets_the_copy() -> Result<()> {
+fn with_authentication_only_the_certificate_or_the_password_of_root_gets_the_copy() -> Result<()> {
     let (mut cluster, files) = secured(1)?;
     let password = files.path().join("password");
     fs::write(&password, "secret")?;
@@ -113,13 +113,41 @@ fn with_authentication_only_the_certificate_of_root_gets_the_copy() -> Result<()
     let words = format!("--json backup --last-copy {}", file.display());
     let other = kv_as(&cluster, files.path(), "writer", &words)?;
     ensure!(other.json()["error"] == "forbidden", "{other:?}");
-    let login = kv_as(&cluster, files.path(), "writer", &format!("--user root:secret {words}"))?;
-    ensure!(login.status == 4 && login.text().contains("use root's certificate"), "{login:?}");
+    let login = kv_as(&cluster, files.path(), "writer", &format!("--user root:wrong {words}"))?;
+    ensure!(login.status == 4 && login.text().contains("password is wrong"), "{login:?}");
     ensure!(!file.exists());
+    let login = kv_as(&cluster, files.path(), "writer", &format!("--user root:secret {words}"))?;
+    ensure!(login.status == 0, "{login:?}");
+    fs::remove_file(&file)?;
 
     let saved = kv_as(&cluster, files.path(), "root", &words)?;
     ensure!(saved.status == 0, "{saved:?}");
     let found = inspect(&file, &["--json"])?.json();
     ensure!(found["keys"] == 1 && found["authentication"] == true, "{found}");
+    Ok(())
+}
+
+#[test]
+fn root_password_saves_a_copy_of_several_chunks_without_tls_and_no_other_password_does()
+-> Result<()> {
+    let mut cluster = bootstrapped(3)?;
+    let client = cluster.client()?;
+    for key in 0..6 {
+        client.put(key.to_string(), vec![b'v'; 1 << 20])?;
+    }
+    client.add_user_with_prefix("app", Some(b"other"), "app/", Access::ReadWrite)?;
+    client.enable_auth(Some(b"secret"))?;
+    ensure!(kv(&cluster, 2, "--user root:secret get --raw 5")?.status == 0);
+    ensure!(kv(&cluster, 2, "--user root:secret get --stale --raw 5")?.status == 0);
+    kill(&mut cluster, 0)?;
+    kill(&mut cluster, 1)?;
+    lose_directory(&mut cluster, 2)?;
+    let file = cluster.directory().join("last.db");
+    for options in [LAST_COPY, &["--last-copy", "--user", "app:other"]] {
+        let refused = backup(&cluster, 2, &file, options)?;
+        ensure!(refused.json()["error"] == "forbidden" && !file.exists(), "{refused:?}");
+    }
+    let saved = backup(&cluster, 2, &file, &["--last-copy", "--user", "root:secret"])?;
+    ensure!(saved.status == 0 && inspect(&file, &["--json"])?.json()["keys"] == 6, "{saved:?}");
     Ok(())
 }

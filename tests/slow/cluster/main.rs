@@ -46,6 +46,7 @@ mod raw;
 mod recipes;
 mod released;
 mod restores;
+mod revocations;
 mod second_cluster;
 mod service;
 mod signals;

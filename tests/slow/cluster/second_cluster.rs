@@ -78,23 +78,21 @@ fn lone_node_grows_only_with_join_and_then_forms_no_second_cluster() -> Result<(
     let mut cluster = Cluster::new(program(), 2, |node, ports| {
         with_options(list_of_others(node, &ports[..1]), &CALM)
     })?;
-    let warns = |cluster: &Cluster| anyhow::Ok(kv(cluster, 0, "status")?.text().contains(ADVICE));
     cluster.start(0)?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let refused = kv(&cluster, 0, "member add 2")?;
     ensure!(refused.status == 4 && refused.stderr.contains(ADVICE), "{refused:?}");
-    ensure!(!warns(&cluster)?, "a cluster of one is in no danger");
 
     restart_with_join(&mut cluster, 0)?;
     start_with_join(&mut cluster, 1)?;
     ensure!(kv(&cluster, 0, "member add 2 --wait")?.status == 0);
-    ensure!(!warns(&cluster)?);
 
-    // An earlier release has let clusters grow without the flag.
+    // The node's service still has its first flags.
     kill(&mut cluster, 0)?;
-    cluster.start(0)?;
+    let refused = kvstore_testkit::setup::run(cluster.command(0), b"")?;
+    ensure!(refused.status != 0 && refused.stderr.contains(ADVICE), "{refused:?}");
+    start_with_join(&mut cluster, 0)?;
     cluster.wait_until_whole()?;
-    ensure!(warns(&cluster)?);
 
     // The first node boots first, without its disk.
     kill(&mut cluster, 1)?;
@@ -108,7 +106,7 @@ fn lone_node_grows_only_with_join_and_then_forms_no_second_cluster() -> Result<(
     start_with_join(&mut cluster, 0)?;
     cluster.start(1)?;
     cluster.wait_until_whole()?;
-    ensure!(kv(&cluster, 1, "get key")?.text() == "value\n" && !warns(&cluster)?);
+    ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
     Ok(())
 }
 

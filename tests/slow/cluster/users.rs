@@ -708,3 +708,58 @@ fn certificate_that_names_no_user_does_not_turn_authentication_on() -> Result<()
     assert_eq!(kv("user list")?.text(), "");
     Ok(())
 }
+
+#[test]
+fn authentication_stays_on_until_no_member_has_a_root_password() -> Result<()> {
+    use kvstore_testkit::setup::{bootstrapped, eventually, kv};
+
+    let mut cluster = bootstrapped(3)?;
+    cluster.client()?.enable_auth(Some(b"secret"))?;
+    let password = cluster.directory().join("password");
+    std::fs::write(&password, "secret")?;
+    crate::restores::kill(&mut cluster, 2)?;
+    let mut command = cluster.command(2);
+    command.arg("--root-password-file").arg(password);
+    cluster.start_as(2, command)?;
+    let as_root = |cluster: &_, words| kv(cluster, 0, &format!("--user root:secret {words}"));
+    for transfer in ["transfer 3", "transfer 1"] {
+        eventually("a transfer", || as_root(&cluster, transfer).ok().filter(|it| it.status == 0))?;
+        let refused = as_root(&cluster, "auth disable")?;
+        ensure!(refused.stderr.contains("from the settings of node 3,"), "{refused:?}");
+    }
+    crate::restores::kill(&mut cluster, 2)?;
+    ensure!(as_root(&cluster, "auth disable")?.status != 0, "a stopped member still counts");
+    cluster.start(2)?;
+    eventually("the change", || {
+        as_root(&cluster, "auth disable").ok().filter(|it| it.status == 0)
+    })?;
+    Ok(())
+}
+
+#[test]
+fn prefix_of_a_new_user_needs_a_separator_and_a_useless_restriction_gets_a_note() -> Result<()> {
+    use kvstore_testkit::setup::{bootstrapped, kv};
+
+    let cluster = bootstrapped(1)?;
+    for prefix in ["team1", "équipé"] {
+        let refused = kv(&cluster, 0, &format!("user add team1 --no-password --prefix {prefix}"))?;
+        let has_advice = refused.stderr.contains(&format!("give \"{prefix}/\""));
+        ensure!(
+            refused.status == 2 && has_advice && refused.stderr.contains("role grant"),
+            "{refused:?}"
+        );
+    }
+    ensure!(cluster.client()?.users()?.value.is_empty());
+    ensure!(kv(&cluster, 0, "user add team1 --no-password --prefix team1/")?.status == 0);
+    for (keys, has_note) in [
+        ("team1/config/ --prefix", true),
+        ("team1/a", true),
+        ("team --prefix", false),
+        ("other", false),
+    ] {
+        let granted = kv(&cluster, 0, &format!("role grant team1 {keys} --read-only"))?;
+        let found = granted.stderr.contains("can still write");
+        ensure!(granted.status == 0 && found == has_note, "{keys}: {granted:?}");
+    }
+    Ok(())
+}

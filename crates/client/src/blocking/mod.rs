@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, NodeId, Revision};
-use kvstore_protocol::client::users::{Access, Grant};
+use kvstore_protocol::client::users::{Access, Grant, Revocation};
 use kvstore_protocol::client::{
     HistoryInfo, KeyRange, KeyValue, LeaseInfo, Range, RangeResult, Txn, TxnResult,
 };
@@ -207,6 +207,14 @@ impl Client {
         fn grant_access(role: &str, keys: KeyRange, access: Access) -> ();
         /// Removes the grant of `role` for exactly the range `keys`.
         fn revoke_access(role: &str, keys: KeyRange) -> ();
+        /// Revokes the client's certificate in the file content `pem`.
+        fn revoke_certificate(pem: impl AsRef<[u8]>) -> Revocation;
+        /// Revokes the certificate to which the CA in the file content `issuer` has given `serial`.
+        fn revoke_serial(issuer: impl AsRef<[u8]>, serial: &str) -> Revocation;
+        /// Lists the revoked certificates.
+        fn revocations() -> Vec<Revocation>;
+        /// Accepts the revoked certificate with the number `serial` again.
+        fn lift_revocation(serial: &str, issuer: Option<&str>) -> Revocation;
         /// Turns authentication on, and returns whether it was off.
         fn enable_auth(root_password: Option<&[u8]>) -> bool;
         /// Turns authentication off.

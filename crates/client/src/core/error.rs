@@ -433,7 +433,7 @@ impl Error {
 fn auth_code(error: AuthError) -> &'static str {
     use AuthError::*;
     match error {
-        UserNotFound | RoleNotFound | RoleNotGranted | RangeNotGranted => "not_found",
+        UserNotFound | RoleNotFound | RoleNotGranted | RangeNotGranted | NotRevoked => "not_found",
         UserExists | RoleExists => "exists",
         EmptyRange | InvalidUserName | InvalidRoleName | PasswordTooLong => "invalid",
         _ => "forbidden",

@@ -68,6 +68,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::WatchProgress => invalid("a watch must be started with Driver::watch"),
         RequestBody::LogIn { name, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { name, .. })
+        | RequestBody::ExportAs { name, .. }
         | RequestBody::HashPassword { name, .. }
         | RequestBody::Users(UserQuery::RolesOf(name) | UserQuery::GrantsOf(name)) => {
             check_length("name", name.len(), MAX_ADDRESS_BYTES)

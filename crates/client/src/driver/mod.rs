@@ -18,7 +18,7 @@ use std::sync::Arc;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{Readiness, readiness};
 use kvstore_protocol::client::Request;
-use kvstore_tls::{Credential, Tls};
+use kvstore_tls::{Credential, Revoked, Tls};
 use mio::Token;
 use mio::event::Event;
 use rand::RngExt;
@@ -161,6 +161,11 @@ impl Driver {
     /// Returns the common name in the client's certificate, if it has one.
     pub(crate) fn certified_name(&self) -> Option<String> {
         self.dialler.tls.as_ref().and_then(user_of)
+    }
+
+    /// Returns whether `revoked` has the certificate that the client presents.
+    pub(crate) fn presents(&self, revoked: &Revoked) -> bool {
+        self.dialler.tls.as_ref().is_some_and(|credential| credential.is_in(revoked))
     }
 
     /// Uses `credential` from now on. The open connections are replaced once their calls have

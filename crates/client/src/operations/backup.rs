@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_files::{self as files, BackupWriter, ParentDirectory};
 use kvstore_net::is_exhausted;
@@ -47,8 +48,8 @@ impl BackupOptions {
     /// that were never acknowledged.** So use it only for a recovery, and never as a fallback. The
     /// metrics do not count it as a backup.
     ///
-    /// The node must be the client's only [endpoint](crate::Options::endpoints). While
-    /// authentication is on, use the certificate of `root`, because a login needs a leader.
+    /// The node must be the client's only [endpoint](crate::Options::endpoints). It checks the
+    /// client's password itself, because a login needs a leader.
     #[must_use]
     pub fn with_last_copy(self, is_last_copy: bool) -> Self {
         Self { is_last_copy, ..self }
@@ -200,9 +201,9 @@ impl AsyncClient {
             // If an earlier attempt failed because of a problem of the whole cluster, this request
             // fails too and reports the cause.
             let first = if options.is_last_copy {
-                self.begin_last_copy().await?
+                self.begin_last_copy(options).await?
             } else {
-                self.fetch_chunk(ExportStep::Begin).await?
+                self.fetch_chunk(ExportStep::Begin, options).await?
             };
             let (header, Chunk { export, remaining_bytes, ref bytes }) =
                 (first.header(), first.value);
@@ -229,7 +230,7 @@ impl AsyncClient {
             }
             let client = self.with_timeout(REPORT_TIMEOUT);
             // Ignore a failure, because the node then lets the export expire.
-            _ = client.call(RequestBody::Export(ExportStep::End { export }), Some).await;
+            _ = client.call(self.export_request(ExportStep::End { export }, options), Some).await;
             DropGuard::dismiss(unreleased);
             saved?;
             let report_error = if options.is_last_copy {
@@ -244,7 +245,7 @@ impl AsyncClient {
     }
 
     /// Fetches the first chunk from the only endpoint, if that node has lost its data directory.
-    async fn begin_last_copy(&self) -> Result<Reply<Chunk>> {
+    async fn begin_last_copy(&self, options: &BackupOptions) -> Result<Reply<Chunk>> {
         let endpoints = self.shared().lock().driver.dispatcher.endpoints().len();
         if endpoints != 1 {
             let message = format!(
@@ -259,7 +260,7 @@ impl AsyncClient {
         if leader.is_some() {
             return Err(BackupError::HasDirectory(node));
         }
-        self.fetch_chunk(ExportStep::BeginLocal).await.map_err(|error| match error {
+        self.fetch_chunk(ExportStep::BeginLocal, options).await.map_err(|error| match error {
             Error::Rejected { reason: Rejection::Malformed, .. } => BackupError::HasDirectory(node),
             error => error.into(),
         })
@@ -310,7 +311,7 @@ impl AsyncClient {
             }
             checksum.update(&chunk.bytes);
             write(&chunk.bytes)?;
-            let next = self.fetch_chunk(ExportStep::Read { export, offset }).await;
+            let next = self.fetch_chunk(ExportStep::Read { export, offset }, options).await;
             let next = next.map_err(|_| BackupError::Interrupted)?.value;
             let expected = chunk.remaining_bytes.checked_sub(next.bytes.len() as u64);
             if next.bytes.is_empty() || expected != Some(next.remaining_bytes) {
@@ -325,15 +326,28 @@ impl AsyncClient {
     }
 
     /// Fetches one chunk. Only the node that has begun an export can continue it.
-    async fn fetch_chunk(&self, step: ExportStep) -> crate::core::Result<Reply<Chunk>> {
+    async fn fetch_chunk(
+        &self,
+        step: ExportStep,
+        options: &BackupOptions,
+    ) -> crate::core::Result<Reply<Chunk>> {
         let take = part!(
             ResponseBody::ExportChunk { export, remaining_bytes, chunk }
                 => Chunk { export, remaining_bytes, bytes: chunk }
         );
-        let mut call = self.begin_request(RequestBody::Export(step))?;
+        let mut call = self.begin_request(self.export_request(step, options))?;
         // Only the response has the id with which the export can be released.
         call.outlives_future = step.node().is_none();
         call.result().await?.try_map(take)
+    }
+
+    fn export_request(&self, step: ExportStep, options: &BackupOptions) -> RequestBody {
+        match self.login.as_deref().filter(|_| options.is_last_copy).cloned() {
+            Some((name, password)) => {
+                RequestBody::ExportAs { step, name, password, caller: Caller::NONE }
+            }
+            None => RequestBody::Export(step),
+        }
     }
 }
 

@@ -13,6 +13,7 @@ macro_rules! part {
 pub(crate) use part;
 
 mod backup;
+mod certificates;
 mod change_log;
 mod deadline;
 mod elections;
@@ -190,7 +191,7 @@ pub struct AsyncClient {
     consistency: Consistency,
     write_id: Option<WriteId>,
     /// The user that logs in with a password.
-    login_name: Option<Arc<str>>,
+    login: Option<Arc<(String, Secret)>>,
     error_callback: Option<Arc<ErrorCallback>>,
 }
 
@@ -224,7 +225,7 @@ impl AsyncClient {
             timeout: options.timeout,
             consistency: Consistency::default(),
             write_id: None,
-            login_name: options.user.as_ref().map(|(name, _)| Arc::from(name.as_str())),
+            login: options.user.clone().map(Arc::new),
             error_callback: None,
             instance: Instance::new(options, mode)?,
         })

@@ -4,7 +4,9 @@ use kvstore_protocol::client::users::{
     Access, AuthError, Grant, Proof, ROOT, Requester, Secret, UserChange, UserQuery, UserReport,
     is_valid_name,
 };
-use kvstore_protocol::client::{KeyRange, Operation, RequestBody, ResponseBody, StoreError};
+use kvstore_protocol::client::{
+    KeyRange, Operation, RangeEnd, RequestBody, ResponseBody, StoreError,
+};
 
 use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
@@ -25,7 +27,8 @@ impl AsyncClient {
     /// keeps its password and its access to other ranges.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`], before any change, if `prefix` is empty or `name` is `root`. Also if
+    /// [`Rejection::Invalid`], before any change, if `name` is `root`, or if `prefix` is empty or
+    /// ends with a letter or a digit, because `team1` would include `team10/`. Also if
     /// another user has the role `name`, if the user would gain other grants with that role, or if
     /// the user exists and cannot log in with the given `password`.
     /// [`AuthError::RoleExists`], before any change, if the role has a different access to this
@@ -47,6 +50,14 @@ impl AsyncClient {
             return Err(Rejection::Invalid.error(message));
         }
         check_key(&prefix)?;
+        let text = String::from_utf8_lossy(&prefix);
+        if text.ends_with(char::is_alphanumeric) {
+            let (wider, closed) = (format!("{text}0/"), format!("{text}/"));
+            return Err(Rejection::Invalid.error(format!(
+                "the prefix {text:?} also covers keys such as {wider:?}: give {closed:?}. If you mean \
+                 all of them, add the user without a prefix, and make a role grant"
+            )));
+        }
         let keys = KeyRange::prefix(prefix);
         self.check_role_is_private(name, &keys, access).await?;
         let is_new = except(AuthError::UserExists, self.add_user(name, password).await)?.is_some();
@@ -130,7 +141,7 @@ impl AsyncClient {
         // The cluster ignores the change for a user without a password. It returns the stored hash
         // only for the current password, so a different hash reveals that case. Skip this client's
         // user, whose login has just ended.
-        if self.login_name.as_deref() != Some(name)
+        if self.login.as_ref().is_none_or(|login| login.0 != name)
             && self.hash_password(name, &password).await.is_ok_and(|current| current != hash)
         {
             let remedy = if name == ROOT {
@@ -190,13 +201,30 @@ impl AsyncClient {
 
     /// Gives `role` this `access` to `keys`, in place of an earlier grant for the same range. The
     /// range must not start with an empty key, so that of all keys starts with a zero byte.
+    ///
+    /// Grants only add up. If a wider grant of the role allows what this one leaves out, the call logs
+    /// a warning.
     pub async fn grant_access(
         &self,
         role: &str,
         keys: KeyRange,
         access: Access,
     ) -> Result<Reply<()>> {
-        self.change_users(UserChange::Grant(role_name(role)?, Grant { keys, access })).await
+        let grant = Grant { keys: keys.clone(), access };
+        let reply = self.change_users(UserChange::Grant(role_name(role)?, grant)).await?;
+        // The grant is made, so a failure of this read must not fail the call.
+        if access != Access::ReadWrite
+            && let Ok(grants) = self.grants_of(role).await
+            && let Some(wider) = grants.value.iter().find(|it| widens(it, &keys, access))
+        {
+            let verb = if access == Access::Read { "write" } else { "read" };
+            log::warn!(
+                "a grant never restricts: the role {role:?} can still {verb} {keys}, because of its \
+                 grant for {}",
+                wider.keys
+            );
+        }
+        Ok(reply)
     }
 
     /// Removes the grant of `role` for exactly the range `keys`.
@@ -249,8 +277,11 @@ impl AsyncClient {
         Ok(call.result().await?.try_map(take)?.value == [ROOT])
     }
 
-    /// Turns authentication off, and ends all logins. The users and roles remain. A node that has a
-    /// root password then exits at its next start.
+    /// Turns authentication off, and ends all logins. The users and roles remain.
+    ///
+    /// # Errors
+    /// [`Rejection::Members`] while a member is known to have a root password, because it would not
+    /// start again.
     pub async fn disable_auth(&self) -> Result<Reply<()>> {
         self.change_users(UserChange::Disable).await
     }
@@ -290,7 +321,7 @@ impl AsyncClient {
         Ok(self.call(body, part!(ResponseBody::Users(UserReport::Hash(hash)) => hash)).await?.value)
     }
 
-    async fn change_users(&self, change: UserChange) -> Result<Reply<()>> {
+    pub(super) async fn change_users(&self, change: UserChange) -> Result<Reply<()>> {
         let client = self.for_coordination();
         let mut result = client.write(Operation::ChangeUsers(Box::new(change))).await;
         // A retry under the same id would be a different write, because each hash has a new salt.
@@ -299,6 +330,16 @@ impl AsyncClient {
         }
         Ok(result?.header())
     }
+}
+
+/// Returns whether `grant` allows more than `access` for all of `keys`.
+fn widens(grant: &Grant, keys: &KeyRange, access: Access) -> bool {
+    let reaches_end = match (&grant.keys.end, &keys.end) {
+        (RangeEnd::Unbounded, _) | (_, RangeEnd::Single) => true,
+        (RangeEnd::Before(outer), RangeEnd::Before(inner)) => inner <= outer,
+        _ => false,
+    };
+    grant.access != access && grant.keys.contains(&keys.start) && reaches_end
 }
 
 /// Checks the name of a user. A node would reject an invalid one only as a malformed request.

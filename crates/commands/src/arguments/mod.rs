@@ -24,7 +24,7 @@ use kvstore_cli::{GenerateFlags, Part, part_of_list};
 use kvstore_client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore_client::{Error, Rejection};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId};
-use users::{AuthCommand, RoleCommand, UserCommand};
+use users::{AuthCommand, CertificateCommand, RoleCommand, UserCommand};
 
 use crate::bench::arguments::BenchArguments;
 use crate::top::TopArguments;
@@ -340,6 +340,9 @@ pub(crate) enum ClientCommand {
     /// Turn authentication on or off
     #[command(subcommand, arg_required_else_help = false)]
     Auth(AuthCommand),
+    /// Revoke the certificates of clients
+    #[command(subcommand, arg_required_else_help = false)]
+    Certificate(CertificateCommand),
     /// Print the user that your login or certificate names
     Whoami,
     /// Benchmark the cluster

@@ -1,6 +1,7 @@
-//! The arguments of the commands for users, roles and authentication.
+//! The arguments of the commands for users, roles, authentication and certificates.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
@@ -53,7 +54,8 @@ pub(crate) enum UserCommand {
 pub(crate) struct NewUser {
     /// The user's name, which is also the common name in its certificate
     pub(crate) name: String,
-    /// Let the user read and write the keys that start with PREFIX
+    /// Let the user read and write the keys that start with PREFIX, which must not end with a letter
+    /// or a digit. `role grant` takes any prefix
     #[arg(long)]
     pub(crate) prefix: Option<OsString>,
     /// Let the user only read the prefix
@@ -151,7 +153,36 @@ pub(crate) enum AuthCommand {
         password_stdin: bool,
     },
     /// Turn authentication off, and keep the users and roles
+    ///
+    /// Refuses while a node has a root password, because that node would not start again.
     Disable,
     /// Print whether authentication is on
     Status,
+}
+
+/// The subcommands of `kv_client certificate`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum CertificateCommand {
+    /// Reject a client's certificate on every node and gateway, and close its connections
+    Revoke {
+        /// The certificate, in PEM format
+        #[arg(required_unless_present = "serial", conflicts_with_all = ["issuer", "serial"])]
+        file: Option<PathBuf>,
+        /// The certificate of the CA that has signed it
+        #[arg(long, value_name = "FILE", requires = "serial")]
+        issuer: Option<PathBuf>,
+        /// Its serial number, in hexadecimal
+        #[arg(long, value_name = "HEX", requires = "issuer")]
+        serial: Option<String>,
+    },
+    /// List the revoked certificates
+    List,
+    /// Accept a revoked certificate again
+    Lift {
+        /// Its serial number, in hexadecimal
+        serial: String,
+        /// Its issuer as `certificate list` shows it, if several CAs have used that number
+        #[arg(long, value_name = "NAME")]
+        issuer: Option<String>,
+    },
 }

@@ -9,9 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kvstore_cli::{ProgressReporter, print_error, with_hint};
 use kvstore_client::unstable::Admin;
-use kvstore_client::{
-    AuthError, BackupError, BackupOptions, BackupProgress, Client, Error, Reply, StoreError,
-};
+use kvstore_client::{BackupError, BackupOptions, BackupProgress, Client, Reply};
 use kvstore_core::types::LogIndex;
 use kvstore_process::stdout;
 use partial_file::PartialFile;
@@ -70,9 +68,6 @@ pub(crate) fn make(
         },
     };
     let reply = reply.map_err(|error| match error {
-        BackupError::Cluster(Error::Store(StoreError::Auth(AuthError::NoUser))) if is_last_copy => {
-            Failure::LastCopyWithLogin
-        }
         BackupError::Cluster(error) => Failure::Client(error),
         BackupError::InvalidPath(_) => Failure::Place(format!("{error}, or - for standard output")),
         error => Failure::Backup(error),

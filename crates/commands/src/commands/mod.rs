@@ -184,6 +184,7 @@ impl Runner<'_> {
             ClientCommand::User(command) => self.user(command),
             ClientCommand::Role(command) => self.role(command),
             ClientCommand::Auth(command) => self.auth(command),
+            ClientCommand::Certificate(command) => self.certificate(command),
             ClientCommand::Whoami => self.whoami(),
             ClientCommand::Bench(load) => {
                 self.check_one_cluster()?;
@@ -199,9 +200,6 @@ impl Runner<'_> {
         may_replace: bool,
         is_last_copy: bool,
     ) -> Result<u8, Failure> {
-        if is_last_copy && self.options.user.is_some() {
-            return Err(Failure::LastCopyWithLogin);
-        }
         let target = if self.settings.is_stream(file) {
             Target::Stdout
         } else {

@@ -1,12 +1,14 @@
-//! The commands `user`, `role`, `auth` and `whoami`.
+//! The commands `user`, `role`, `auth`, `certificate` and `whoami`.
 
-use kvstore_cli::{print_error, shell_word};
+use kvstore_cli::{print_error, read_text, shell_word};
 use kvstore_client::{Access, AuthError, Error, Grant, KeyRange, Secret, StoreError};
 use kvstore_protocol::client::users::ROOT;
 use serde_json::json;
 
 use super::{Runner, done};
-use crate::arguments::users::{AuthCommand, NewUser, RoleCommand, RoleKeys, UserCommand};
+use crate::arguments::users::{
+    AuthCommand, CertificateCommand, NewUser, RoleCommand, RoleKeys, UserCommand,
+};
 use crate::{Failure, password};
 
 impl Runner<'_> {
@@ -115,14 +117,7 @@ impl Runner<'_> {
     pub(super) fn auth(&mut self, command: &AuthCommand) -> Result<u8, Failure> {
         match command {
             AuthCommand::Enable { password_stdin } => self.enable_auth(*password_stdin),
-            AuthCommand::Disable => {
-                let reply = self.client.disable_auth()?;
-                print_error(
-                    "kv_client: note: remove the root password from the nodes' settings, or they \
-                     exit at their next start",
-                );
-                done(self.output.done(&reply))
-            }
+            AuthCommand::Disable => done(self.output.done(&self.client.disable_auth()?)),
             AuthCommand::Status => {
                 let reply = self.client.is_auth_enabled()?;
                 let words = if reply.value { "on" } else { "off" };
@@ -148,6 +143,27 @@ impl Runner<'_> {
         }
         let words = if reply.value { "OK" } else { "OK (it was on, and no password has changed)" };
         done(self.output.print_result(&reply, json!({ "changed": reply.value }), words))
+    }
+
+    pub(super) fn certificate(&mut self, command: &CertificateCommand) -> Result<u8, Failure> {
+        let reply = match command {
+            CertificateCommand::List => {
+                return done(self.output.revocations(&self.client.revocations()?));
+            }
+            CertificateCommand::Revoke { file, issuer, serial } => {
+                let path = file.as_ref().or(issuer.as_ref()).expect("the arguments require a file");
+                let unreadable = |error| Failure::Usage(format!("{}: {error}", path.display()));
+                let pem = read_text(path).map_err(unreadable)?;
+                match serial {
+                    Some(serial) => self.client.revoke_serial(pem, serial)?,
+                    None => self.client.revoke_certificate(pem)?,
+                }
+            }
+            CertificateCommand::Lift { serial, issuer } => {
+                self.client.lift_revocation(serial, issuer.as_deref())?
+            }
+        };
+        done(self.output.revocation(&reply))
     }
 
     pub(super) fn whoami(&mut self) -> Result<u8, Failure> {

@@ -360,7 +360,6 @@ fn status_and_code(failure: &Failure) -> (u8, &'static str) {
         Failure::Output(_) => (3, "output"),
         Failure::Input(_) => (2, "input"),
         Failure::Place(_) => (2, "invalid"),
-        Failure::LastCopyWithLogin => (4, "forbidden"),
         Failure::Backup(_) | Failure::BackupOutput(_) | Failure::Torn | Failure::Signals(_) => {
             (4, "backup")
         }

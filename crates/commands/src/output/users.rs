@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use kvstore_cli::write_table;
-use kvstore_client::{Access, Grant, Reply};
+use kvstore_client::{Access, Grant, Reply, Revocation};
 use kvstore_protocol::client::users::ROOT;
 use serde_json::{Value, json};
 
@@ -22,6 +22,25 @@ impl Output {
             }
         }
         Ok(())
+    }
+
+    /// Prints the certificate that has just been revoked, or accepted again.
+    pub(crate) fn revocation(&mut self, reply: &Reply<Revocation>) -> io::Result<()> {
+        let Revocation { issuer, serial, .. } = &reply.value;
+        let words = format!("OK (serial {serial} of {issuer:?})");
+        self.print_result(reply, revocation_json(&reply.value), words)
+    }
+
+    /// Prints the revoked certificates as a table, or in JSON as one object each.
+    pub(crate) fn revocations(&mut self, reply: &Reply<Vec<Revocation>>) -> io::Result<()> {
+        if self.json {
+            let mut each = reply.value.iter();
+            return each.try_for_each(|it| self.print_result(reply, revocation_json(it), ""));
+        }
+        let rows = reply.value.iter().map(|Revocation { issuer, serial, name }| {
+            Vec::from([name, serial, issuer].map(|text| text.replace(char::is_control, " ")))
+        });
+        write_table(&mut self.out, &["NAME", "SERIAL", "ISSUER"], rows)
     }
 
     /// Prints `roles` with their grants, and in JSON also the `user` that has them.
@@ -71,4 +90,8 @@ fn access_name(access: Access) -> &'static str {
         Access::Write => "write",
         Access::ReadWrite => "readwrite",
     }
+}
+
+fn revocation_json(Revocation { issuer, serial, name }: &Revocation) -> Value {
+    json!({ "name": name, "serial": serial, "issuer": issuer })
 }

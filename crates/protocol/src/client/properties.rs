@@ -177,6 +177,7 @@ impl RequestBody {
             R::Export(ExportStep::Begin) => (Any, Read, &[Slow], Admin),
             R::Export(ExportStep::BeginLocal) => (Given, Now, &[Slow], Admin),
             R::Export(_) => (Any, Now, &[Slow], Admin),
+            R::ExportAs { .. } => (Given, Now, &[Slow, Login], Admin),
             R::RecordBackup => (Any, Now, &[], Admin),
             R::Top { .. } => (Given, Now, &[], Admin),
             R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
@@ -185,6 +186,8 @@ impl RequestBody {
             R::Journal(JournalRequest::ReportCaller { .. }) => (Any, Now, &[], Admin),
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
+            // The leader serves it, so that a gateway has the list before its node has caught up.
+            R::Users(UserQuery::Revocations) => (Leader, Read, &[], Status),
             R::Users(query) => (Any, Read, &[], Users(query)),
         };
         Properties { route, timing, flags, subject }
@@ -225,8 +228,11 @@ impl RequestBody {
             Self::Transfer { .. } => matches!(response, Transferred),
             Self::ListSessions => matches!(response, Sessions(_)),
             Self::Snapshot => matches!(response, SnapshotSaved(_)),
-            Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
-            Self::Export(_) => matches!(response, ExportChunk { .. }),
+            Self::Export(ExportStep::End { .. })
+            | Self::ExportAs { step: ExportStep::End { .. }, .. } => {
+                matches!(response, ExportEnded)
+            }
+            Self::Export(_) | Self::ExportAs { .. } => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
             Self::Top { .. } => matches!(response, Top(_)),
             Self::Gateway(_) => false,

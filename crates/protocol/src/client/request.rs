@@ -103,6 +103,18 @@ pub enum RequestBody {
     },
     /// Tells the receiving node about a gateway and the load of its callers. It gets no response.
     Gateway(GatewayMessage),
+    /// A step of an export that began with [`ExportStep::BeginLocal`], for a user whose password the
+    /// receiving node checks itself. Unlike a login, that needs no leader.
+    ExportAs {
+        /// Any step except [`ExportStep::Begin`].
+        step: ExportStep,
+        /// The user's name.
+        name: String,
+        /// The user's password.
+        password: Secret,
+        /// Whose turn the check takes, as in [`LogIn`](Self::LogIn).
+        caller: Caller,
+    },
     /// Reads or adds to the receiving node's journal.
     Journal(JournalRequest),
     /// Requests the leader's view of the members.
@@ -371,6 +383,7 @@ impl RequestBody {
             | RequestBody::ListSessions
             | RequestBody::Snapshot
             | RequestBody::Export(_)
+            | RequestBody::ExportAs { .. }
             | RequestBody::RecordBackup
             | RequestBody::Top { .. }
             | RequestBody::Gateway(_)
@@ -441,5 +454,6 @@ layout! {
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
         44 => Journal(request),
         45 => Log { keys, since_unix_ms, from },
+        46 => ExportAs { step, name, password, caller },
     }
 }

@@ -51,6 +51,9 @@ pub struct NodeStatus {
     pub names: MemberNames,
     /// The problems that the node knows of, with itself or with other members.
     pub warnings: Vec<Warning>,
+    /// A hash of the certificates in the node's revocation file, which is 0 if there are none.
+    /// `None` without TLS.
+    pub revocation_file: Option<u64>,
 }
 
 /// The state of a node's disk.
@@ -143,7 +146,8 @@ pub enum WarningKind {
     Unreachable,
     /// The member has too little capacity for the cluster's quota, so it may run out of memory.
     Small,
-    /// A certificate of the member expires soon, or cannot be reloaded.
+    /// A certificate of the member or of one of its clients expires soon, or one of the member's
+    /// files for TLS has no effect.
     Certificate,
     /// The member runs with an option that endangers its data.
     Unsafe,
@@ -178,7 +182,7 @@ layout! {
     sized struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index,
         last_index, cluster_time, disk, quota, security, version, members, resources, names,
-        warnings: KnownItems
+        warnings: KnownItems; revocation_file
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }

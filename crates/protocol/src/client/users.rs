@@ -15,7 +15,7 @@ use super::KeyRange;
 pub const ROOT: &str = "root";
 /// The longest password that can be set, in bytes. bcrypt would ignore the rest.
 pub const MAX_PASSWORD_BYTES: usize = 72;
-/// The most users and roles together.
+/// The most users, roles and revoked certificates together.
 pub const MAX_USERS_AND_ROLES: usize = 16_384;
 /// The largest encoding of all users, roles and grants, in bytes. Any part of them therefore fits
 /// in one response.
@@ -149,8 +149,29 @@ pub struct Grant {
 
 layout! { struct Grant { keys, access } }
 
-/// A change of the users, the roles, or whether authentication is on. Names must be
-/// [valid](is_valid_name).
+/// A client's certificate that the cluster no longer accepts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Revocation {
+    /// The name of the CA that has signed it, such as `CN=Example CA, O=Example`.
+    pub issuer: String,
+    /// Its serial number, in lower-case hexadecimal without leading zeros.
+    pub serial: String,
+    /// Its common name, or an empty string if that is unknown. It is only shown.
+    pub name: String,
+}
+
+impl Revocation {
+    /// Returns whether `other` is for the same certificate.
+    #[must_use]
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.serial == other.serial && self.issuer == other.issuer
+    }
+}
+
+layout! { struct Revocation { issuer, serial, name } }
+
+/// A change of the users, the roles, the revoked certificates, or whether authentication is on.
+/// Names must be [valid](is_valid_name).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserChange {
     /// Turns authentication on. The user [`ROOT`] must have the role of that name.
@@ -187,6 +208,10 @@ pub enum UserChange {
     Grant(String, Grant),
     /// Removes a role's grant for exactly this range.
     Revoke(String, KeyRange),
+    /// Revokes a client's certificate, unless it is revoked already.
+    RevokeCertificate(Revocation),
+    /// Accepts a revoked certificate again.
+    LiftRevocation(Revocation),
 }
 
 layout! {
@@ -202,6 +227,8 @@ layout! {
         9 => DeleteRole(name),
         10 => Grant(role, grant),
         11 => Revoke(role, keys),
+        #[since(7)] 12 => RevokeCertificate(revocation),
+        #[since(7)] 13 => LiftRevocation(revocation),
     }
 }
 
@@ -222,6 +249,8 @@ pub enum UserQuery {
     RolesOf(String),
     /// Lists the grants of a role. Users may ask this about their own roles.
     GrantsOf(String),
+    /// Lists the revoked certificates. This needs no user, because a gateway may have none.
+    Revocations,
 }
 
 layout! {
@@ -232,6 +261,7 @@ layout! {
         4 => Roles,
         5 => RolesOf(user),
         6 => GrantsOf(role),
+        7 => Revocations,
     }
 }
 
@@ -242,8 +272,8 @@ pub enum UserReport {
     Switch {
         /// Whether requests need a user.
         is_enabled: bool,
-        /// The table's revision. It starts at 1, and every change except [`UserChange::Enable`]
-        /// adds one.
+        /// The table's revision. It starts at 1, and every change of a user or a role adds one. So
+        /// does [`UserChange::Disable`].
         revision: u64,
     },
     /// Names of users or roles, in ascending order.
@@ -252,6 +282,8 @@ pub enum UserReport {
     Grants(Vec<Grant>),
     /// A bcrypt hash.
     Hash(Secret),
+    /// The revoked certificates, oldest revocation first.
+    Revocations(Vec<Revocation>),
 }
 
 layout! {
@@ -260,6 +292,7 @@ layout! {
         2 => Names(names),
         3 => Grants(grants),
         4 => Hash(hash),
+        5 => Revocations(revocations),
     }
 }
 
@@ -366,8 +399,8 @@ pub enum AuthError {
     PasswordTooLong,
     /// The table would exceed [`MAX_USERS_AND_ROLES`] or [`MAX_USER_TABLE_BYTES`].
     #[error(
-        "the users and roles would exceed their limit of {MAX_USERS_AND_ROLES} names or \
-         {MAX_USER_TABLE_BYTES} bytes; delete some"
+        "the users, roles and revoked certificates would exceed their limit of \
+         {MAX_USERS_AND_ROLES} names or {MAX_USER_TABLE_BYTES} bytes; delete some"
     )]
     TableFull,
     /// The node cannot check a password by itself, because its table of users may be out of date.
@@ -376,6 +409,9 @@ pub enum AuthError {
          instead"
     )]
     NotCaughtUp,
+    /// The certificate whose revocation is lifted has none.
+    #[error("the certificate is not revoked")]
+    NotRevoked,
 }
 
 impl AuthError {
@@ -416,6 +452,7 @@ layout! {
         18 => PasswordTooLong,
         19 => TableFull,
         20 => NotCaughtUp,
+        #[since(7)] 21 => NotRevoked,
     }
 }
 

@@ -86,11 +86,19 @@ pub struct PeerStatus {
     pub is_lagging: bool,
     /// How much data the sender can store.
     pub capacity: Capacity,
+    /// Whether the sender was started with a root password, and so needs authentication to be on.
+    /// It is `false` before [`ROOT_PASSWORD_VERSION`](Self::ROOT_PASSWORD_VERSION).
+    pub has_root_password: bool,
+}
+
+impl PeerStatus {
+    /// The first cluster version in which every member can decode `has_root_password`.
+    pub const ROOT_PASSWORD_VERSION: u32 = 7;
 }
 
 layout! {
     struct PeerStatus {
         disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version,
-        is_lagging, capacity
+        is_lagging, capacity; #[since(7)] has_root_password
     }
 }

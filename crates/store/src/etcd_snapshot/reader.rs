@@ -173,6 +173,7 @@ impl EtcdSnapshot {
                 users::SWITCH_BUCKET,
                 users::USERS_BUCKET,
                 users::ROLES_BUCKET,
+                users::REVOCATIONS_BUCKET,
             ])?;
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);

@@ -1,5 +1,6 @@
 //! Reads and writes the three buckets in which etcd keeps its users, its roles and the *switch*,
-//! which says whether authentication is on.
+//! which says whether authentication is on. A fourth, which etcd ignores, has the revoked
+//! certificates.
 
 use std::io::{Read, Seek};
 
@@ -16,6 +17,7 @@ use crate::users::{Content, Role, Table, User};
 pub(super) const SWITCH_BUCKET: &[u8] = b"auth";
 pub(super) const USERS_BUCKET: &[u8] = b"authUsers";
 pub(super) const ROLES_BUCKET: &[u8] = b"authRoles";
+pub(super) const REVOCATIONS_BUCKET: &[u8] = b"kvstoreRevocations";
 const ENABLED_KEY: &[u8] = b"authEnabled";
 const REVISION_KEY: &[u8] = b"authRevision";
 
@@ -74,7 +76,7 @@ impl GrantRecord {
 /// open the store to every client.
 pub(super) fn read(
     database: &mut BoltReader<impl Read + Seek>,
-    [switch, users, roles]: [Option<Entry>; 3],
+    [switch, users, roles, revocations]: [Option<Entry>; 4],
     warnings: &mut Vec<String>,
 ) -> Result<Table, Error> {
     let mut content = Content::default();
@@ -110,6 +112,14 @@ pub(super) fn read(
             first_role.get_or_insert_with(|| name.clone());
         }
         content.roles.insert(name, Role::new(grants));
+        Ok(())
+    })?;
+    database.for_each(revocations, |entry| {
+        total_bytes += entry.value.len();
+        check_size(total_bytes)?;
+        let revocation = take_whole(entry.value.clone());
+        let damaged = |_| entry.damaged("a revoked certificate cannot be decoded");
+        content.revocations.push(revocation.map_err(damaged)?);
         Ok(())
     })?;
     warnings.extend(first_role.map(|role| {
@@ -151,8 +161,8 @@ fn check_size(bytes: usize) -> Result<(), Error> {
     }
 }
 
-/// Returns the three buckets for `content`, with their names.
-pub(super) fn buckets(content: &Content) -> [(&'static [u8], Bucket); 3] {
+/// Returns the buckets for `content`, with their names.
+pub(super) fn buckets(content: &Content) -> Vec<(&'static [u8], Bucket)> {
     let switch = vec![
         (ENABLED_KEY.to_vec(), vec![content.is_enabled.into()]),
         (REVISION_KEY.to_vec(), content.revision.to_be_bytes().to_vec()),
@@ -177,9 +187,15 @@ pub(super) fn buckets(content: &Content) -> [(&'static [u8], Bucket); 3] {
             RoleRecord { name: name.clone(), grants: grants.collect() }.encode_to_vec(),
         )
     });
-    [
+    let mut buckets = vec![
         (SWITCH_BUCKET, Bucket::of(switch)),
         (USERS_BUCKET, Bucket::of(users.collect())),
         (ROLES_BUCKET, Bucket::of(roles.collect())),
-    ]
+    ];
+    if !content.revocations.is_empty() {
+        let numbered = (0_u32..).zip(&content.revocations);
+        let entries = numbered.map(|(at, it)| (at.to_be_bytes().to_vec(), to_bytes(it).to_vec()));
+        buckets.push((REVOCATIONS_BUCKET, Bucket::of(entries.collect())));
+    }
+    buckets
 }

@@ -3,7 +3,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `table` | the users, the roles, and the switch that turns authentication on |
+//! | `table` | the users, the roles, the revoked certificates, and the switch that turns authentication on |
 //! | `tokens` | the tokens of the users that have logged in |
 //! | `permissions` | decides whether a user may make a request |
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use kvstore_core::time::Duration;
 use kvstore_core::types::ClusterTime;
 use kvstore_protocol::client::users::{
-    AuthError, Author, ROOT, Secret, UserChange, UserCommand, UserQuery, UserReport,
+    AuthError, Author, ROOT, Revocation, Secret, UserChange, UserCommand, UserQuery, UserReport,
 };
 
 pub use self::permissions::{Need, Permissions};
@@ -42,8 +42,8 @@ impl Users {
         self.table.content.is_enabled
     }
 
-    /// Returns the table's revision. It starts at 1, and rises with every change except turning
-    /// authentication on.
+    /// Returns the table's revision. It starts at 1, and rises with every change of a user or a role,
+    /// and when authentication is turned off.
     pub fn revision(&self) -> u64 {
         self.table.content.revision
     }
@@ -63,8 +63,21 @@ impl Users {
             UserChange::SetPassword(user, _) => {
                 users.get(user).is_some_and(|user| user.hash.is_none())
             }
+            UserChange::RevokeCertificate(revocation) => {
+                self.table.content.position_of(revocation).is_some()
+            }
             _ => false,
         }
+    }
+
+    /// Returns the revoked certificates.
+    pub fn revocations(&self) -> &[Revocation] {
+        &self.table.content.revocations
+    }
+
+    /// Returns a hash that changes with the table, and so with the revoked certificates.
+    pub fn table_digest(&self) -> u64 {
+        self.table.digest
     }
 
     /// Returns a hash of the table and the tokens. It is 0 if the table has never been changed.
@@ -110,7 +123,7 @@ impl Users {
 
     /// Responds to a query that `author` is permitted to make.
     pub fn report(&self, author: &Author, query: &UserQuery) -> Result<UserReport, AuthError> {
-        let Content { is_enabled, revision, users, roles } = &self.table.content;
+        let Content { is_enabled, revision, users, roles, revocations } = &self.table.content;
         Ok(match query {
             UserQuery::Switch => {
                 UserReport::Switch { is_enabled: *is_enabled, revision: *revision }
@@ -126,6 +139,7 @@ impl Users {
             UserQuery::GrantsOf(role) => {
                 UserReport::Grants(roles.get(role).ok_or(AuthError::RoleNotFound)?.grants.clone())
             }
+            UserQuery::Revocations => UserReport::Revocations(revocations.clone()),
         })
     }
 
@@ -192,8 +206,12 @@ impl Users {
 
 impl std::fmt::Display for Users {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Content { is_enabled, users, roles, .. } = &self.table.content;
+        let Content { is_enabled, users, roles, revocations, .. } = &self.table.content;
         let switch = if *is_enabled { "on" } else { "off" };
-        write!(f, "authentication is {switch} (users: {}, roles: {})", users.len(), roles.len())
+        write!(f, "authentication is {switch} (users: {}, roles: {}", users.len(), roles.len())?;
+        match revocations.len() {
+            0 => f.write_str(")"),
+            count => write!(f, ", revoked certificates: {count})"),
+        }
     }
 }

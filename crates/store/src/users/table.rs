@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvstore_protocol::client::users::{
-    Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Secret, UserChange,
-    is_valid_name,
+    Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Revocation, Secret,
+    UserChange, is_valid_name,
 };
 use kvstore_wire::layout::{Field, layout, put, take, to_bytes};
 use kvstore_wire::{DecodeResult, Reader, Writer};
@@ -83,7 +83,7 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
     }
 }
 
-/// The users, the roles, and whether authentication is on.
+/// The users, the roles, the revoked certificates, and whether authentication is on.
 ///
 /// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is
 /// set.
@@ -93,13 +93,20 @@ pub(crate) struct Content {
     pub(crate) revision: u64,
     pub(crate) users: BTreeMap<String, User>,
     pub(crate) roles: BTreeMap<String, Arc<Role>>,
+    pub(crate) revocations: Vec<Revocation>,
 }
 
-layout! { struct Content { is_enabled, revision, users, roles: Role } }
+layout! { struct Content { is_enabled, revision, users, roles: Role; #[since(7)] revocations } }
 
 impl Default for Content {
     fn default() -> Self {
-        Self { is_enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
+        Self {
+            is_enabled: false,
+            revision: 1,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+            revocations: Vec::new(),
+        }
     }
 }
 
@@ -144,8 +151,9 @@ impl Table {
     }
 
     fn is_within_limits(&self) -> bool {
+        let Content { users, roles, revocations, .. } = &self.content;
         self.bytes <= MAX_USER_TABLE_BYTES
-            && self.content.users.len() + self.content.roles.len() <= MAX_USERS_AND_ROLES
+            && users.len() + roles.len() + revocations.len() <= MAX_USERS_AND_ROLES
     }
 
     /// Returns the work of one change, in the unit of `StateMachine::work_bytes`.
@@ -232,6 +240,18 @@ impl Content {
                 require(others.len() < role.grants.len(), AuthError::RangeNotGranted)?;
                 *role = Role::new(others);
             }
+            // These leave the revision, by which a node tells that the cluster never had users.
+            UserChange::RevokeCertificate(revocation) => {
+                if self.position_of(&revocation).is_none() {
+                    self.revocations.push(revocation);
+                }
+                return Ok(false);
+            }
+            UserChange::LiftRevocation(revocation) => {
+                self.revocations
+                    .remove(self.position_of(&revocation).ok_or(AuthError::NotRevoked)?);
+                return Ok(false);
+            }
         }
         Ok(true)
     }
@@ -240,6 +260,10 @@ impl Content {
     /// authentication is on, because the operator needs it for access.
     fn is_protected(&self, name: &str) -> bool {
         self.is_enabled && name == ROOT
+    }
+
+    pub(super) fn position_of(&self, revocation: &Revocation) -> Option<usize> {
+        self.revocations.iter().position(|other| other.is_like(revocation))
     }
 
     fn user(&mut self, name: &str) -> Result<&mut User, AuthError> {

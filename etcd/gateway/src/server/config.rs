@@ -12,12 +12,10 @@ use crate::service::ServiceConfig;
 /// Everything that a gateway needs to start.
 pub struct Config {
     /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires
-    /// `listen_tls`.
+    /// `service.listen_tls`.
     pub listen: Vec<Endpoint>,
     /// The socket options of the TCP endpoints.
     pub port_options: PortOptions,
-    /// The listener's certificate, or `None` to serve plain text.
-    pub listen_tls: Option<Credential>,
     /// The host names that the `Host` header of an HTTP/1.1 request may have besides loopback
     /// names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
@@ -37,7 +35,7 @@ pub struct Config {
 impl Config {
     /// Warns of each of the gateway's certificates that is not valid yet.
     pub(super) fn log_early_certificates(&self) {
-        let credentials = self.listen_tls.iter().chain(&self.service.tls);
+        let credentials = self.service.listen_tls.iter().chain(&self.service.tls);
         for warning in credentials.filter_map(Credential::early_start_warning) {
             log::warn!("{warning}");
         }
@@ -45,16 +43,16 @@ impl Config {
 
     /// Logs which callers are accepted, and warns of each way to get in without authentication.
     pub(super) fn log_exposure(&self) {
-        if let Some(tls) = &self.listen_tls {
+        if let Some(tls) = &self.service.listen_tls {
             tls.log_cas();
         }
-        for &Endpoint { ref address, kind, security, option, .. } in &self.listen {
-            let exposure = match (kind, &self.listen_tls) {
+        for &Endpoint { ref address, kind, security, option, is_private } in &self.listen {
+            let exposure = match (kind, &self.service.listen_tls) {
                 (ListenerKind::Http, _) if security == Security::Tls || address.is_local() => {
                     continue;
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
-                (_, Some(tls)) if tls.cas().is_empty() => {
+                (_, Some(tls)) if tls.cas().is_empty() && !is_private => {
                     "may read and write everything unless authentication is on: run `etcdctl auth \
                      enable`, or add --trusted-ca-file"
                 }

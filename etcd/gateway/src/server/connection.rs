@@ -102,7 +102,7 @@ impl Connection {
 
     /// Returns whether the caller's certificate is no longer accepted.
     pub(super) fn is_untrusted(&self) -> bool {
-        self.stream.tls().is_some_and(|tls| tls.recheck().is_err())
+        self.stream.tls().is_some_and(|tls| tls.recheck_client().is_err())
     }
 
     /// Returns whether the next `read` is an expensive step of the TLS handshake.

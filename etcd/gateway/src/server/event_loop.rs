@@ -274,7 +274,7 @@ impl EventLoop {
     /// Passes one input of a call to the service. Only the call of an authenticated caller protects
     /// its connection from being closed for a new one.
     fn pass_input(&mut self, now: Instant, call: CallKey, mut input: Input) {
-        let Self { service, connections, .. } = self;
+        let Self { service, connections, shared, .. } = self;
         if let Input::Opened(head) = &mut input {
             head.address = connections.get(call.connection).and_then(|connection| connection.peer);
             if !service.identify(now, call, head) {
@@ -289,7 +289,8 @@ impl EventLoop {
             Input::Opened(head)
                 if !head.method.is_public()
                     && let Some(connection) = connections.get(call.connection)
-                    && let Some(owner) = connection.stream.socket().untrusted_owner() =>
+                    && let owner = connection.stream.socket().untrusted_owner()
+                    && (owner.is_some() || shared.trusts_no_caller) =>
             {
                 service.on_untrusted_call(now, call, head, owner, connections);
             }

@@ -289,7 +289,8 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
     let loops = Arc::new(Loops::new(wakers, config.node.clone()));
     let clock = Clock::start();
     let shared = Shared {
-        tls: config.listen_tls.clone(),
+        tls: config.service.listen_tls.clone(),
+        trusts_no_caller: config.listen.iter().any(|it| it.is_private && !it.address.is_local()),
         client_tls: config.service.tls.clone(),
         hosts: config.hosts.clone(),
         metrics_hosts: config.metrics_hosts.clone(),

@@ -31,6 +31,8 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
     pub tls: Option<Credential>,
+    /// Whether every caller is served only while authentication is on.
+    pub trusts_no_caller: bool,
     /// The credential for the nodes, whose expiry is a metric.
     pub client_tls: Option<Credential>,
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any

@@ -135,7 +135,9 @@ impl AuthCall {
                     let perm = grants.into_iter().map(permission).collect();
                     AuthRoleGetResponse { header, perm }.into()
                 }
-                UserReport::Hash(_) => return Err(convert::unexpected_response()),
+                UserReport::Hash(_) | UserReport::Revocations(_) => {
+                    return Err(convert::unexpected_response());
+                }
             },
             _ => return Err(convert::unexpected_response()),
         }))

@@ -13,8 +13,10 @@ use kvstore_core::types::LogIndex;
 use kvstore_net::Readiness;
 use kvstore_protocol::address::octets;
 use kvstore_protocol::client::journal::{Action, JournalRequest};
+use kvstore_protocol::client::users::{UserQuery, UserReport};
 use kvstore_protocol::client::{MemberList, NodeStatus};
 use kvstore_protocol::hello::MemberAddress;
+use kvstore_tls::{Credential, Revoked};
 use kvstore_wire::entry::{MemberRecord, MemberRole};
 use mio::Token;
 use rustc_hash::FxHashSet;
@@ -36,6 +38,8 @@ const HEALTHY_PROBE_PAUSE: Duration = Duration::from_millis(500);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two requests for the revoked certificates.
+const REVOCATIONS_PAUSE: Duration = Duration::from_millis(500);
 
 /// A request in the nodes' own protocol.
 #[derive(Clone)]
@@ -65,7 +69,9 @@ impl NodeRequest {
             Self::Limited(..) | Self::Other(RequestBody::Export(_)) => Route::Reader,
             // `Cluster::reader` learns the cluster's id from this request. The main `Driver` sends
             // nothing before that, and then uses the same cluster.
-            Self::Other(RequestBody::Status) => Route::Reader,
+            Self::Other(RequestBody::Status | RequestBody::Users(UserQuery::Revocations)) => {
+                Route::Reader
+            }
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
@@ -102,6 +108,9 @@ const AVAILABILITY: usize = 0;
 /// The index of the probe for warnings. It runs separately, because they matter most while the
 /// other probe is stuck.
 const WARNINGS: usize = 1;
+/// The index of the probe for revoked certificates. The probe for availability, and with it every
+/// call, waits until this one has finished once.
+const REVOCATIONS: usize = 2;
 
 /// One loop's access to the cluster, through two `Driver`s: non-blocking clients, each with its own
 /// connections. After a restore, the service creates a new `Cluster`.
@@ -120,7 +129,9 @@ pub(super) struct Cluster {
     /// The writes that `driver` is working on.
     pub(super) writes: FxHashSet<CallId>,
     /// The probes. Those of every loop except the first are never due.
-    probes: [Probe; 2],
+    probes: [Probe; 3],
+    /// The listener's credential, if it requires certificates.
+    listen_tls: Option<Credential>,
     /// The URLs that a standalone gateway reports as those of the members.
     pub(super) advertised: Vec<String>,
     /// The addresses of the voters or, until a leader has responded, of all members.
@@ -148,6 +159,9 @@ impl Cluster {
         // way to retry a write under its id.
         driver.dispatcher.discard_unknown_writes();
         let probe_at = if is_first { Instant::ZERO } else { Instant::MAX };
+        let listen_tls = config.listen_tls.clone().filter(|tls| !tls.cas().is_empty());
+        let [status_at, revocations_at] =
+            if listen_tls.is_some() { [Instant::MAX, probe_at] } else { [probe_at, Instant::MAX] };
         Self {
             driver,
             reader,
@@ -155,7 +169,12 @@ impl Cluster {
             members: Arc::default(),
             local: config.member.clone(),
             writes: FxHashSet::default(),
-            probes: [AVAILABILITY, WARNINGS].map(|_| Probe::Due(probe_at, RequestBody::Status)),
+            probes: [
+                Probe::Due(status_at, RequestBody::Status),
+                Probe::Due(probe_at, RequestBody::Status),
+                Probe::Due(revocations_at, RequestBody::Users(UserQuery::Revocations)),
+            ],
+            listen_tls,
             advertised: config.advertise.clone(),
             voters: Vec::new(),
             succession: Succession::default(),
@@ -366,7 +385,7 @@ impl Cluster {
 
     /// Starts the probes that are due.
     pub(super) fn start_probes(&mut self, now: Instant) {
-        for index in [AVAILABILITY, WARNINGS] {
+        for index in [AVAILABILITY, WARNINGS, REVOCATIONS] {
             if let Probe::Due(at, body) = &self.probes[index]
                 && *at <= now
             {
@@ -391,9 +410,10 @@ impl Cluster {
 
     /// Records `result` if the request `id` is a probe, and returns whether it is.
     pub(super) fn on_finished(&mut self, now: Instant, id: RequestId, result: &CallResult) -> bool {
-        match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
-            (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
-            (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
+        match self.probes {
+            [Probe::Running(probe), _, _] if probe.id == id => self.on_probed(now, probe, result),
+            [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
+            [_, _, Probe::Running(probe)] if probe.id == id => self.on_revocations(now, result),
             _ => return false,
         }
         if let Ok(Completion { value: ResponseBody::Members(list), .. }) = result {
@@ -401,6 +421,24 @@ impl Cluster {
             self.known().learners = Some(learners.map(|record| record.id).collect());
         }
         true
+    }
+
+    /// Passes the revoked certificates to the listener. After a failure, the last ones stay in force.
+    fn on_revocations(&mut self, now: Instant, result: &CallResult) {
+        if let Ok(Completion { value: ResponseBody::Users(UserReport::Revocations(list)), .. }) =
+            result
+            && let Some(tls) = &self.listen_tls
+        {
+            tls.set_revoked_clients(Revoked::of(list.iter().map(|it| (&*it.issuer, &*it.serial))));
+        }
+        // During an outage, keep a request waiting, so that the list arrives with the first leader.
+        let is_outage = result.as_ref().is_err_and(Error::is_transient);
+        let pause = if is_outage { FIRST_PROBE_PAUSE } else { REVOCATIONS_PAUSE };
+        self.probes[REVOCATIONS] =
+            Probe::Due(now + pause, RequestBody::Users(UserQuery::Revocations));
+        if let Probe::Due(at @ Instant::MAX, _) = &mut self.probes[AVAILABILITY] {
+            *at = now;
+        }
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.

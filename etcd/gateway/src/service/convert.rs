@@ -182,7 +182,9 @@ fn auth_status(error: AuthError) -> Status {
         AuthError::NoRootRole => Status::NO_ROOT_ROLE,
         AuthError::RootRequired | AuthError::EmptyRange => Status::INVALID_AUTH_MANAGEMENT,
         AuthError::InvalidRoleName => Status::ROLE_EMPTY,
-        AuthError::PasswordTooLong => with_text(Code::INVALID_ARGUMENT, error),
+        AuthError::PasswordTooLong | AuthError::NotRevoked => {
+            with_text(Code::INVALID_ARGUMENT, error)
+        }
         AuthError::NotCaughtUp => with_text(Code::UNAVAILABLE, error),
         AuthError::TableFull => with_text(Code::RESOURCE_EXHAUSTED, error),
     }

@@ -102,6 +102,9 @@ pub struct ServiceConfig {
     pub endpoints: Vec<String>,
     /// The gateway's key and certificate for the nodes, or `None` for plain text.
     pub tls: Option<Credential>,
+    /// The listener's credential, or `None` to serve plain text. If it requires certificates, the
+    /// service gives it those that the cluster has revoked.
+    pub listen_tls: Option<Credential>,
     /// The URLs that the member list of a standalone gateway reports.
     pub advertise: Vec<String>,
     /// The local member, if the one endpoint is a node in this process. The service then uses no
@@ -287,7 +290,7 @@ impl Service {
         now: Instant,
         call: CallKey,
         head: CallHead,
-        owner: UntrustedOwner,
+        owner: Option<UntrustedOwner>,
         out: &mut dyn Output,
     ) {
         self.untrusted_calls.hold(

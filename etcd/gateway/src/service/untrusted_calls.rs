@@ -1,5 +1,5 @@
-//! Serves the calls of other Unix accounts on a private listener, but only while authentication is
-//! on.
+//! Serves the calls of strangers on a private listener, but only while authentication is on. They
+//! are other Unix accounts or, without an `UntrustedOwner`, callers from the network.
 //!
 //! While it is off, the nodes let every request through, so a cached copy of that switch would
 //! open the store for as long as it is outdated. Each call therefore waits until the nodes have
@@ -29,13 +29,13 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 /// A call that waits for the nodes to confirm its user.
 struct Waiting {
     head: CallHead,
-    owner: UntrustedOwner,
+    owner: Option<UntrustedOwner>,
     deadline: Instant,
     /// The inputs that the transport had already taken when the call was paused.
     inputs: Vec<Input>,
 }
 
-/// One loop's calls from other Unix accounts.
+/// One loop's calls from strangers.
 ///
 /// Invariant: every call in `queue` is in `waiting`.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(super) struct UntrustedCalls {
     queue: Queue<CallKey>,
     questions: BTreeMap<RequestId, CallKey>,
     /// The calls that were admitted, and may still be open.
-    admitted: BTreeMap<CallKey, (Proof, UntrustedOwner)>,
+    admitted: BTreeMap<CallKey, (Proof, Option<UntrustedOwner>)>,
     /// The request in flight that checks whether authentication is still on.
     recheck: Option<RequestId>,
     recheck_at: Instant,
@@ -59,7 +59,7 @@ impl UntrustedCalls {
         &mut self,
         call: CallKey,
         head: CallHead,
-        owner: UntrustedOwner,
+        owner: Option<UntrustedOwner>,
         turn: &mut Turn,
     ) {
         let deadline = head.deadline.unwrap_or(Instant::MAX).min(turn.now + DEFAULT_TIMEOUT);
@@ -176,7 +176,14 @@ impl UntrustedCalls {
     }
 }
 
-fn rejection(owner: UntrustedOwner) -> Status {
+fn rejection(owner: Option<UntrustedOwner>) -> Status {
     let remedy = "turn authentication on, or start the server with --insecure";
-    Status::new(Code::PERMISSION_DENIED, format!("kvstore: {}", owner.rejection(remedy)))
+    let message = match owner {
+        Some(owner) => owner.rejection(remedy),
+        None => format!(
+            "the gateway has no CA for its callers, so it cannot tell who may use the store. Give \
+             it --trusted-ca-file, {remedy}"
+        ),
+    };
+    Status::new(Code::PERMISSION_DENIED, format!("kvstore: {message}"))
 }

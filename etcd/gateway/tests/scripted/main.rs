@@ -94,6 +94,7 @@ impl Script {
         node.lock().revision = Revision(10);
         let registration = Registration { registry: Arc::new(node.clone()), first_token: Token(0) };
         let config = ServiceConfig {
+            listen_tls: None,
             endpoints: vec![ADDRESS.to_owned()],
             tls: None,
             advertise: Vec::new(),

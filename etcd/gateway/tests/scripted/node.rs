@@ -135,6 +135,7 @@ impl Node {
 
 fn status() -> NodeStatus {
     NodeStatus {
+        revocation_file: None,
         id: NodeId(1),
         cluster: Ok(ClusterId(1)),
         role: RoleName::Leader,

@@ -214,3 +214,25 @@ fn revocation_and_the_removal_of_a_ca_close_open_connections() -> Result<()> {
     }
     member.put("key", "value").map(drop)
 }
+
+#[test]
+fn revocation_in_the_cluster_closes_the_client_port_of_every_member() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = new_cluster(3, |member| ca.secure_clients(member).map(drop))?;
+    start_all(&mut members)?;
+    let stolen = ca.issue("stolen", &[])?;
+    let thief = credential(&ca, Some(&stolen))?;
+    let ports = Vec::from_iter(members.iter().map(|member| member.client_port.number()));
+    let mut streams = ports.iter().map(|port| dial(*port, &thief)).collect::<Result<Vec<_>>>()?;
+    assert!(streams.iter_mut().all(serves_client));
+    let options = Options::new([format!("127.0.0.1:{}", ports[0])]).with_timeout(TIMEOUT);
+    let admin =
+        Client::connect(options.with_tls(credential(&ca, Some(&ca.issue("admin", &[])?))?))?;
+    admin.revoke_certificate(fs::read(&stolen)?)?;
+    for (port, mut stream) in ports.into_iter().zip(streams) {
+        let end = stream.read_to_end(&mut Vec::new());
+        assert!(!end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "it is still open");
+        assert!(!dial(port, &thief).is_ok_and(|mut stream| serves_client(&mut stream)));
+    }
+    members[0].put("key", "value").map(drop)
+}

@@ -3,17 +3,20 @@
 
 use std::io;
 
+use kvstore_core::time::Duration;
 use kvstore_core::types::account::Certified;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_tls::Tls;
 
 use super::Connections;
-use crate::server::conn::{CloseCause, ConnectionSlot};
+use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot};
 
 /// The maximum number of connections closed per turn because their certificate is no longer
 /// accepted. Each close needs a write, and tens of thousands of connections may be affected.
 pub(crate) const EVICTIONS_PER_TURN: usize = 64;
+/// How often the certificates of connected clients are checked for their expiry.
+const EXPIRY_CHECK_PERIOD: Duration = Duration::from_hours(1);
 
 impl Connections {
     /// Starts TLS on a connection that this node has dialled, unless this node runs without TLS.
@@ -64,7 +67,8 @@ impl Connections {
         id: ConnectionId,
         advertised: Option<&str>,
     ) -> ConnectionResult {
-        self.identify(id)?;
+        let identified = self.tls(id).map_or(Ok(()), Tls::identify_node);
+        identified.map_err(|why| Reject::new(RejectReason::Certificate, why))?;
         match self.tls(id).zip(advertised) {
             Some((tls, address))
                 if self.encryption.is_shared_with_clients() && !tls.peer_serves(address) =>
@@ -78,24 +82,53 @@ impl Connections {
         }
     }
 
+    /// Notes that the certificate of a client is in use, for the warning of its expiry.
+    pub(crate) fn note_client(&mut self, id: ConnectionId) {
+        let slot = self.slots.get(id.slot as usize).filter(|slot| slot.id == id);
+        if let Some(tls) = slot.and_then(|slot| slot.stream.tls()) {
+            self.encryption.note_client(self.now, tls);
+        }
+    }
+
+    /// Returns whether a connection waits to be closed because of its certificate.
+    pub(crate) fn is_unwanted(&self, id: ConnectionId) -> bool {
+        self.unwanted.contains_key(&id)
+    }
+
+    /// Collects the connections whose certificate is no longer accepted, if a credential has changed.
+    ///
+    /// That scans every connection, which is acceptable because only an operator can trigger it.
+    pub(crate) fn find_unwanted(&mut self) {
+        let generation = kvstore_tls::generation();
+        if std::mem::replace(&mut self.tls_generation, generation) == generation {
+            return;
+        }
+        self.unwanted.extend(self.slots.iter().filter_map(|(_, slot)| {
+            let tls = slot.stream.tls()?;
+            // A connection without a kind is checked when it gets one.
+            let verdict = match slot.kind() {
+                ConnectionKind::Client | ConnectionKind::Http => tls.recheck_client(),
+                _ => tls.recheck(),
+            };
+            Some((slot.id, verdict.err()?))
+        }));
+    }
+
     /// Queues up to `EVICTIONS_PER_TURN` connections for closing, out of those whose certificate is
     /// no longer accepted.
-    ///
-    /// After a reload this scans every connection, which is acceptable because a remote peer cannot
-    /// trigger it.
     pub(crate) fn evict_unwanted(&mut self) {
-        let generation = kvstore_tls::generation();
-        if std::mem::replace(&mut self.tls_generation, generation) != generation {
-            self.unwanted = self
-                .slots
-                .iter()
-                .filter_map(|(_, slot)| Some((slot.id, slot.stream.tls()?.recheck().err()?)))
-                .collect();
-        }
-        let kept = self.unwanted.len().saturating_sub(EVICTIONS_PER_TURN);
-        for (id, why) in self.unwanted.split_off(kept) {
+        self.find_unwanted();
+        for _ in 0..EVICTIONS_PER_TURN {
+            let Some((id, why)) = self.unwanted.pop_first() else { break };
             if self.get(id).is_some() {
                 self.fail(id, CloseCause::Local(why));
+            }
+        }
+        if self.now >= self.next_expiry_check {
+            self.next_expiry_check = self.now + EXPIRY_CHECK_PERIOD;
+            let clients = self.slots.iter().filter(|(_, it)| it.kind() == ConnectionKind::Client);
+            for tls in clients.filter_map(|(_, slot)| slot.stream.tls()) {
+                self.encryption.note_client(self.now, tls);
             }
         }
     }

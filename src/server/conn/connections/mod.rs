@@ -7,7 +7,7 @@
 mod certificates;
 mod lifecycle;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
 use kvstore_core::time::Instant;
@@ -106,9 +106,11 @@ pub(crate) struct Connections {
     pub(crate) encryption: Encryption,
     /// Connections that must still be closed because their certificate or its CA is no longer
     /// accepted.
-    unwanted: Vec<(ConnectionId, &'static str)>,
+    unwanted: BTreeMap<ConnectionId, &'static str>,
     /// The [generation](kvstore_tls::generation) for which `unwanted` was collected.
     tls_generation: u64,
+    /// When the certificates of all connected clients are next noted as being in use.
+    next_expiry_check: Instant,
     pub(crate) handshake_counts: HandshakeCounts,
     /// How often each limit of the node has been reached, by name.
     pub(crate) reached_limits: LiteMap<String, u64>,
@@ -141,8 +143,9 @@ impl Connections {
             work: 0,
             limits: ConnectionLimits::new(limits),
             encryption,
-            unwanted: Vec::new(),
+            unwanted: BTreeMap::new(),
             tls_generation: 0,
+            next_expiry_check: now,
             handshake_counts: HandshakeCounts::default(),
             reached_limits: LiteMap::new(),
             log: RateLimitedLog::default(),

@@ -50,7 +50,8 @@ pub enum Veto {
     /// The node was started with `--join`.
     #[error(
         "the data directory is empty, and this node was started to join an existing cluster. Check \
-         that it is mounted, and that the peer list names a member"
+         that it is mounted, and that the peer list names a member. If no cluster exists yet, start \
+         all nodes once without the option to join"
     )]
     Join,
 }

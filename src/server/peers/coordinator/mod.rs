@@ -153,7 +153,7 @@ impl Peers {
 // Read-only queries.
 impl Peers {
     /// Returns this node's identity and the membership in its log.
-    pub(super) fn view(&self) -> &ClusterView {
+    pub(in crate::server) fn view(&self) -> &ClusterView {
         &self.view
     }
 

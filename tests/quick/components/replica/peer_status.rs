@@ -89,6 +89,7 @@ fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
     let later = [member(5), member(6)];
     let links = later.to_vec();
     let status = PeerStatus {
+        has_root_password: false,
         disk_space: DiskSpace::default(),
         high_water_mark: Vec::new(),
         links,
@@ -243,6 +244,7 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
     let far = HighWaterMark { boot: BootNumber(99), before: LogIndex(0), index: LogIndex(1 << 40) };
     let high_water_mark = vec![(member(1), far), (member(77), far)];
     let status = kvstore_protocol::peer::PeerStatus {
+        has_root_password: false,
         disk_space: DiskSpace::default(),
         high_water_mark,
         links: Vec::new(),

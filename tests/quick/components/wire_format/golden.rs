@@ -276,6 +276,7 @@ fn peer_status_with_a_high_water_mark() {
         HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
     assert_bytes(
         &PeerMessage::PeerStatus(PeerStatus {
+            has_root_password: false,
             disk_space: space,
             high_water_mark: vec![(member(2, 0xA1B2), high_water_mark)],
             links: vec![member(1, 10)],

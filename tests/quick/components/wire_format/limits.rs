@@ -81,6 +81,7 @@ fn client_name_of_no_or_too_many_bytes_is_rejected() {
 fn status_without_members() -> NodeStatus {
     let index = LogIndex(1);
     NodeStatus {
+        revocation_file: None,
         id: NodeId(1),
         cluster: Err(String::new()),
         role: RoleName::Leader,

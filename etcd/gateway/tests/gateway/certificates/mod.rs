@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kv_gateway::api::{RangeRequest, Status};
+use kv_gateway::api::{AuthenticateRequest, RangeRequest, Status};
 use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
-use kvstore_testkit::setup::{self, run};
+use kvstore_local_cluster::free_ports;
+use kvstore_testkit::setup::{self, ChildGuard, run};
 use kvstore_testkit::{require_etcd, require_program};
 use tempfile::TempDir;
 
@@ -184,7 +185,8 @@ fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -
     let files = Files::new();
     let cluster = setup::bootstrapped(1)?;
     // Half of the connections may be ones that the listener has not accepted.
-    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key --limit connections=8");
+    let options = files
+        .options("--cert-file @sec1.crt --key-file @sec1.key --insecure --limit connections=8");
     let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
     gateway.wait_for_log("run `etcdctl auth enable`, or add --trusted-ca-file")?;
     let mut clients = Vec::new();
@@ -193,6 +195,61 @@ fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -
         clients.iter_mut().try_for_each(get)?;
     }
     Ok(())
+}
+
+#[test]
+fn without_a_ca_callers_from_the_network_are_served_only_while_authentication_is_on() -> Result<()>
+{
+    let files = Files::new();
+    let cluster = setup::bootstrapped(1)?;
+    let port = free_ports(1)?.remove(0);
+    let number = port.number();
+    let mut command = Command::new(GATEWAY);
+    command.args(files.options(&format!(
+        "--port {} --cert-file @sec1.crt --key-file @sec1.key --listen 0.0.0.0:{number} \
+         --advertise https://127.0.0.1:{number}",
+        cluster.port(0)
+    )));
+    let _gateway = ChildGuard(command.spawn()?);
+    let connect = || {
+        GrpcClient::connect(&format!("https://127.0.0.1:{number}"), Some(&files.of_client(None)))
+    };
+    let mut client = setup::eventually("the gateway", || connect().ok())?;
+    setup::eventually("the refusal", || {
+        get(&mut client).err().filter(|status| status.message.contains("--trusted-ca-file"))
+    })?;
+    cluster.client()?.enable_auth(Some(b"secret"))?;
+    assert!(get(&mut client).is_err());
+    let token =
+        client.call(&AuthenticateRequest { name: "root".into(), password: "secret".into() })?.token;
+    client.call_with(
+        &RangeRequest { key: "a".into(), ..RangeRequest::default() },
+        &[("token", &token)],
+    )?;
+    Ok(())
+}
+
+/// Promise: Certificates of callers.
+#[test]
+fn revocation_in_the_cluster_ends_connections_and_holds_from_a_gateways_first_call() -> Result<()> {
+    let files = Files::new();
+    let cluster = setup::bootstrapped(1)?;
+    let options =
+        files.options("--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt");
+    let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let [mut alice, mut bob] =
+        ["alice", "bob"].map(|name| files.client(&gateway, Some(name)).unwrap());
+    [&mut alice, &mut bob].into_iter().try_for_each(get)?;
+    let revoked = cluster.client()?.revoke_certificate(fs::read(files.path("alice.crt"))?)?.value;
+    gateway.wait_for_log("closing 1 connections")?;
+    assert!(get(&mut alice).is_err() && get(&mut bob).is_ok());
+
+    let gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let is_served =
+        |name| files.client(&gateway, Some(name)).is_ok_and(|mut it| get(&mut it).is_ok());
+    assert!(!is_served("alice") && is_served("bob"));
+    cluster.client()?.lift_revocation(&revoked.serial, None)?;
+    setup::eventually("a call", || is_served("alice").then_some(()))
 }
 
 #[test]

@@ -131,6 +131,7 @@ impl Fixture {
             first_token: Token(0),
         };
         let config = ServiceConfig {
+            listen_tls: None,
             endpoints: vec![cluster.endpoint(0)],
             tls: None,
             advertise: Vec::new(),
