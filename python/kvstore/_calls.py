@@ -3,6 +3,8 @@
 import functools
 import inspect
 import os
+import threading
+import weakref
 from collections.abc import Callable, Coroutine, Generator
 from datetime import timedelta
 from types import TracebackType
@@ -14,6 +16,7 @@ from typing import (
     Self,
     TypeAlias,
     TypeVar,
+    cast,
     get_args,
     overload,
 )
@@ -28,6 +31,7 @@ Path: TypeAlias = str | os.PathLike[str]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 B = TypeVar("B", bound="Blocking")
 A = TypeVar("A", bound="Async")
 
@@ -109,6 +113,45 @@ def _derive_methods(cls: type, *, is_blocking: bool) -> None:
             setattr(cls, name, method)
 
 
+# The `__exit__` that each thread has looked up last, with the id of its object.
+_latest = threading.local()
+
+
+class _TrackedExit:
+    """An `__exit__` or `__aexit__` that is a new object for each `with` statement.
+
+    A statement looks that object up just before it enters, and drops it when it ends. That reveals
+    the end even if a signal handler raises before the method's first line, where no `try` helps.
+    """
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self.method, self.is_async = method, inspect.iscoroutinefunction(method)
+
+    def __get__(self, instance: object, owner: object = None) -> Callable[..., Any]:
+        if instance is None:
+            return self.method
+        # The interpreter would drop a bound method before the call, and not after it.
+        bound = functools.partial(self.method, instance)
+
+        async def awaitable(*args: Any, **kwargs: Any) -> None:
+            # A coroutine keeps its function alive.
+            await bound(*args, **kwargs)
+
+        exit = awaitable if self.is_async else bound
+        _latest.exit = id(instance), weakref.ref(exit)
+        return exit
+
+
+def _tracked(method: F) -> F:
+    return cast(F, _TrackedExit(method))
+
+
+def _statement(manager: object) -> weakref.ref[Any] | None:
+    """Return a reference that dies with the statement that is entering `manager`, if one is."""
+    owner, exit = vars(_latest).pop("exit", (None, None))
+    return exit if owner == id(manager) else None
+
+
 class Closable:
     """What the blocking and the asynchronous context managers have in common."""
 
@@ -123,8 +166,14 @@ class Closable:
         call: Call[None] = self._native.close()
         return call
 
-    def _enter(self) -> None:
-        """Runs before a `with` block."""
+    def _note_failed_close(self, failure: Error) -> None:
+        """Runs before `close` raises `failure`."""
+
+    def _enter(self, statement: weakref.ref[Any] | None) -> None:
+        """Runs before a block. A direct call of `__enter__`, as by ExitStack, has no statement."""
+
+    def _abort_entry(self) -> None:
+        """Runs if entering has raised, as a signal handler can at any line."""
 
 
 def _report(failure: Error, pending: BaseException | None) -> None:
@@ -141,12 +190,22 @@ class Blocking(Closable):
 
     def close(self) -> None:
         """Do what leaving a `with` block does. A second call does nothing."""
-        wait(self._close())
+        call = self._close()
+        try:
+            wait(call)
+        except Error as failure:
+            self._note_failed_close(failure)
+            raise
 
     def __enter__(self) -> Self:
-        self._enter()
+        try:
+            self._enter(_statement(self))
+        except BaseException:
+            self._abort_entry()
+            raise
         return self
 
+    @_tracked
     def __exit__(
         self, kind: object, pending: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -167,12 +226,22 @@ class Async(Closable):
 
     async def close(self) -> None:
         """Do what leaving an `async with` block does. A second call does nothing."""
-        await run(self._close())
+        call = self._close()
+        try:
+            await run(call)
+        except Error as failure:
+            self._note_failed_close(failure)
+            raise
 
     async def __aenter__(self) -> Self:
-        self._enter()
+        try:
+            self._enter(_statement(self))
+        except BaseException:
+            self._abort_entry()
+            raise
         return self
 
+    @_tracked
     async def __aexit__(
         self, kind: object, pending: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -204,9 +273,16 @@ class Opening(Coroutine[Any, Any, A]):
         return self._coroutine.__await__()
 
     async def __aenter__(self) -> A:
-        self._opened = await self
-        return await self._opened.__aenter__()
+        statement = _statement(self)
+        opened = self._opened = await self
+        try:
+            opened._enter(statement)
+        except BaseException:
+            opened._abort_entry()
+            raise
+        return opened
 
+    @_tracked
     async def __aexit__(
         self, kind: object, pending: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -212,7 +212,7 @@ class Client(_Client, Blocking):
     applied at most once. The child of a fork can go on using it.
 
     Closing it ends its waits for locks, and releases its locks and leases, unless a block or
-    another thread is using them. Watches and mirrors outlive it.
+    another thread or task may be using them. Watches and mirrors outlive it.
     """
 
     def scan(

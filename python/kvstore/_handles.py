@@ -7,7 +7,7 @@ from typing import Generic, Self, TypeVar
 from . import _native as native
 from ._calls import Async, Blocking, Closable, Duration, operation
 from ._native import Call, Changes, Snapshot
-from ._waiting import end_turn, run, wait
+from ._waiting import end_green_turn, end_turn, green_library, run, wait
 
 T = TypeVar("T")
 
@@ -38,6 +38,8 @@ class Mirror(_Mirror, Blocking):
 
     def wait_for_change(self, seen: Snapshot, timeout: Duration | None = None) -> Snapshot | None:
         """Wait for contents that are newer than `seen`. Return None after `timeout`."""
+        # Under steady writes, a slow reader always finds a change.
+        end_green_turn()
         return wait(self._native.wait_for_change(seen, timeout))
 
 
@@ -48,7 +50,6 @@ class AsyncMirror(_Mirror, Async):
         self, seen: Snapshot, timeout: Duration | None = None
     ) -> Snapshot | None:
         """Wait for contents that are newer than `seen`. Return None after `timeout`."""
-        # Under steady writes, a slow reader always finds a change.
         await end_turn()
         return await run(self._native.wait_for_change(seen, timeout))
 
@@ -59,6 +60,9 @@ class _Stream(Closable, Generic[T]):
     def __init__(self, items: native.Items[T]) -> None:
         self._native = items
         self._ready: deque[T] = deque()
+        self._is_green = green_library() is not None
+        # A reader with a backlog never has to wait, so it must let others run at this time.
+        self._turn_ends = 0.0
 
     def _close(self) -> Call[None]:
         self._ready.clear()
@@ -78,6 +82,8 @@ class Stream(_Stream[T], Blocking):
         return self
 
     def __next__(self) -> T:
+        if self._is_green and self._turn_ends < monotonic():
+            self._turn_ends = end_green_turn()
         ready = self._ready
         while not ready:
             if not wait(self._native.fill(ready, None)):
@@ -90,9 +96,6 @@ class Stream(_Stream[T], Blocking):
 
 class AsyncStream(_Stream[T], Async):
     """A Stream for asyncio. Cancelling its reader loses no item."""
-
-    # A reader with a backlog never has to wait, so it must let the other tasks run at this time.
-    _turn_ends = 0.0
 
     def __aiter__(self) -> Self:
         return self
@@ -111,6 +114,8 @@ class Watch(Stream[Changes]):
 
     def next(self, timeout: Duration | None = None) -> Changes | None:
         """Return the next revision's changes, or None after `timeout` or once it is closed."""
+        if self._is_green and self._turn_ends < monotonic():
+            self._turn_ends = end_green_turn()
         if not self._ready:
             wait(self._native.fill(self._ready, timeout))
         return self._take() if self._ready else None

@@ -8,31 +8,34 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, Self, TypeAlias, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from . import _log
 from . import _native as native
 from ._calls import Async, Blocking, Closable, Duration, operation
-from ._errors import create
+from ._errors import Error, create
 from ._native import Call, Compare
+from ._waiting import green_library, pending_tasks
 
 H = TypeVar("H", native.Lock, native.Lease)
-User: TypeAlias = threading.Thread | asyncio.Task[Any]
 
 PACKAGE = os.path.dirname(__file__) + os.sep
 
 
-def _current_user() -> User:
+def _caller() -> weakref.ref[Any]:
+    """Return the running task, greenlet or thread."""
     with contextlib.suppress(RuntimeError):
         if (task := asyncio.current_task()) is not None:
-            return task
-    return threading.current_thread()
+            return weakref.ref(task)
+    if green_library():
+        return weakref.ref(sys.modules["greenlet"].getcurrent())
+    return weakref.ref(threading.current_thread())
 
 
-def _is_alive(user: User | None) -> bool:
-    if isinstance(user, threading.Thread):
-        return user.is_alive()
-    return user is not None and not user.done()
+def _is_alone() -> bool:
+    """Return whether the caller is the program's only thread or task. Greenlets have no list."""
+    threads = sys._current_frames().keys() - _log.thread_ids()
+    return not green_library() and len(threads) == 1 and pending_tasks() <= {_caller()()}
 
 
 class Holding:
@@ -41,19 +44,35 @@ class Holding:
     def __init__(self, wrapper: "_Held[Any]", origin: str) -> None:
         self.native: native.Lock | native.Lease = wrapper._native
         self.origin = origin
-        self.block = threading.Lock()
-        self.users = [weakref.ref(_current_user())]
+        # The callers that have taken it, lost its last reference, and closed its client.
+        self.taker = _caller()
+        self.dropper: object = None
+        self.closer: object = None
+        self._block: dict[None, object] = {}
         # Only the registry keeps this reference alive, so no callback runs after a release.
         self.wrapper = weakref.ref(wrapper, functools.partial(_on_forgotten, id(self.native)))
 
-    def note_user(self) -> None:
-        if (user := weakref.ref(_current_user())) not in self.users:
-            self.users = [user, *(other for other in self.users if _is_alive(other()))]
+    def __str__(self) -> str:
+        if isinstance(self.native, native.Lease):
+            return f"the lease {self.native.id:016x} from {self.origin}"
+        name = self.native.key.rpartition(b"/")[0].decode(errors="backslashreplace")
+        return f"the lock {name!r} from {self.origin}"
 
-    def is_in_use(self) -> bool:
-        """Return whether a block is running, or another thread or task may rely on this."""
-        users = {user() for user in self.users} - {_current_user()}
-        return self.block.locked() or any(map(_is_alive, users))
+    def claim(self, block: object) -> bool:
+        """Return whether `block` is the first to ask. No thread or signal can split this step."""
+        return self._block.setdefault(None, block) is block
+
+    def is_abandoned(self) -> bool:
+        """Return whether one caller has taken it, dropped it and closed its client."""
+        return self.taker == self.dropper == self.closer
+
+    def end(self, reason: str) -> Call[None]:
+        """Release it on behalf of its owner, whose own release of a lock then raises."""
+        if isinstance(wrapper := self.wrapper(), _Lock):
+            wrapper._ending = f"lock lost: {reason}"
+        call = self.native.close()
+        holdings.pop(id(self.native), None)
+        return call
 
 
 # The holdings of this process, by the id of their native object.
@@ -63,30 +82,37 @@ holdings: dict[int, Holding] = {}
 def _on_forgotten(key: int, _: object, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
     if is_ending() or (holding := holdings.get(key)) is None:
         return
-    handle = holding.native
-    if handle.has_ended():
-        del holdings[key]
-        return
-    if isinstance(handle, native.Lock):
-        name = f"the lock {handle.key.rpartition(b'/')[0].decode(errors='backslashreplace')!r}"
+    holding.dropper = _caller()
+    if holding.native.has_ended():
+        holdings.pop(key, None)
+    elif holding.is_abandoned() and holding.claim(object()):
+        holding.end("its client was closed").cancel()
     else:
-        name = f"the lease {handle.id:016x}"
-    _log.logger.warning(
-        "nothing refers to %s from %s, so it stays held until its client is closed or the process "
-        "exits. Use `with`, or close it",
-        name,
-        holding.origin,
-    )
+        _log.logger.warning(
+            "nothing refers to %s, so it may stay held until the process exits. Use `with`, or "
+            "close it",
+            holding,
+        )
+
+
+def _on_statement_ended(
+    key: int, block: object, is_ending: Callable[[], bool] = sys.is_finalizing
+) -> None:
+    if not is_ending() and (holding := holdings.get(key)) is not None and holding.claim(block):
+        holding.end("its block has ended").cancel()
+        _log.logger.warning("released %s, because the end of its block was interrupted", holding)
 
 
 def release_unused(family: int | None) -> Call[None]:
-    """Release what a client and its copies hold, unless it is in use."""
-    keys = [
-        key
-        for key, holding in holdings.copy().items()
-        if holding.native.family == family and not holding.is_in_use()
-    ]
-    return Call.all([it.native.close() for key in keys if (it := holdings.pop(key, None))])
+    """Release what a client and its copies hold, unless a block or another caller may use it."""
+    calls = []
+    for holding in holdings.copy().values():
+        if holding.native.family == family:
+            holding.closer = _caller()
+            # Any thread or task can have received it, and can rely on it without touching it.
+            if (holding.is_abandoned() or _is_alone()) and holding.claim(object()):
+                calls.append(holding.end("closing its client has released it"))
+    return Call.all(calls)
 
 
 os.register_at_fork(after_in_child=holdings.clear)
@@ -94,6 +120,10 @@ os.register_at_fork(after_in_child=holdings.clear)
 
 class _Held(Closable, Generic[H]):
     _native: H
+    # The code of the error for using it after its end.
+    _ENDED: str
+    # The message with which `close` fails from now on.
+    _ending: str | None = None
 
     def __init__(self, handle: H, origin: str) -> None:
         self._native = handle
@@ -118,20 +148,36 @@ class _Held(Closable, Generic[H]):
 
         return wrap
 
-    def _use(self) -> H:
-        if (holding := holdings.get(id(self._native))) is not None:
-            holding.note_user()
-        return self._native
-
-    def _enter(self) -> None:
-        holding = holdings.get(id(self._native))
-        if holding is not None and not holding.block.acquire(blocking=False):
+    def _enter(self, statement: weakref.ref[Any] | None) -> None:
+        key, block = id(self._native), object()
+        if statement is not None and statement() is not None:
+            block = weakref.ref(statement(), functools.partial(_on_statement_ended, key))
+        has_ended = self._native.has_ended()
+        holding = holdings.get(key)
+        if holding is not None and not holding.claim(block):
             raise create("invalid", "another block is using this object: acquire one of your own")
+        if has_ended or holding is None:
+            self._close().cancel()
+            kind = "lock" if isinstance(self, _Lock) else "lease"
+            raise create(self._ENDED, f"the {kind} is already lost or released: acquire it again")
+
+    def _abort_entry(self) -> None:
+        if (holding := holdings.get(id(self._native))) is not None and holding.claim(object()):
+            holding.end("the start of its block was interrupted").cancel()
 
     def _close(self) -> Call[None]:
         call = self._native.close()
         holdings.pop(id(self._native), None)
+        if self._ending is not None:
+            raise create(self._ENDED, self._ending)
         return call
+
+    def _note_failed_close(self, failure: Error) -> None:
+        # The attempt has consumed the native object, so a repeat would report a false success.
+        if failure.code != self._ENDED:
+            effect = "It is no longer renewed and expires after its TTL, which no retry can shorten"
+            self._ending = f"an earlier release has failed. {effect}"
+            failure.add_note(effect)
 
     @operation
     def wait_lost(self, timeout: Duration | None = None) -> Call[bool]:
@@ -139,35 +185,26 @@ class _Held(Closable, Generic[H]):
 
         A lock then stays lost. A lease is still renewed, and can recover after an outage.
         """
-        return self._use().wait_lost(timeout)
+        return self._native.wait_lost(timeout)
 
 
 class _Lock(_Held[native.Lock]):
-    def _enter(self) -> None:
-        super()._enter()
-        if self._native.has_ended():
-            self._close().cancel()
-            raise create("lock_lost", "the lock is already lost or released: acquire it again")
-
-    @operation
-    def release(self) -> Call[None]:
-        """Release the lock, and raise LockLost if it was lost. A second call does nothing."""
-        return self._close()
+    _ENDED = "lock_lost"
 
     @property
     def token(self) -> int:
         """The fencing token, which is higher than that of every earlier holder."""
-        return self._use().token
+        return self._native.token
 
     @property
     def key(self) -> bytes:
         """The key that represents this holder."""
-        return self._use().key
+        return self._native.key
 
     @property
     def lease(self) -> int:
         """The id of the holder's lease."""
-        return self._use().lease
+        return self._native.lease
 
     @property
     def condition(self) -> Compare:
@@ -175,12 +212,12 @@ class _Lock(_Held[native.Lock]):
 
         That can be after `is_lost` becomes true, but never after another caller has the lock.
         """
-        return self._use().condition
+        return self._native.condition
 
     @property
     def is_lost(self) -> bool:
         """Whether the lock is lost or released. Once true, it stays true."""
-        return self._use().has_ended()
+        return self._native.has_ended()
 
 
 class Lock(_Lock, Blocking):
@@ -191,16 +228,26 @@ class Lock(_Lock, Blocking):
     protected resource, or guard writes to this store with `condition`.
     """
 
+    def release(self) -> None:
+        """Release the lock, and raise LockLost if it was lost. A repeat releases nothing."""
+        self.close()
+
 
 class AsyncLock(_Lock, Async):
     """A Lock for asyncio."""
 
+    async def release(self) -> None:
+        """Do the same as `Lock.release`."""
+        await self.close()
+
 
 class _Lease(_Held[native.Lease]):
+    _ENDED = "lease_not_found"
+
     @property
     def id(self) -> int:
         """The id with which `put` attaches a key to this lease."""
-        return self._use().id
+        return self._native.id
 
 
 class Lease(_Lease, Blocking):

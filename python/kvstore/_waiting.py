@@ -5,6 +5,7 @@ import contextlib
 import importlib
 import os
 import socket
+import sys
 import time
 import weakref
 from typing import Any, TypeVar
@@ -14,16 +15,34 @@ from ._native import Call, Wakeups
 
 T = TypeVar("T")
 
-# How long a task that never has to wait may keep its event loop from other work.
+# How long a task or greenlet that never has to wait may keep its thread from other work.
 TURN_SECONDS = 0.001
+
+
+def green_library() -> str | None:
+    """Return "gevent" or "eventlet" if that library has patched the sockets."""
+    module = socket.socket.__module__
+    return module.partition(".")[0] if module.startswith(("gevent", "eventlet")) else None
+
+
+def _hub(library: str) -> Any:
+    """Return this thread's hub, or None inside it, where a signal handler cannot yield."""
+    hub = importlib.import_module("gevent" if library == "gevent" else "eventlet.hubs").get_hub()
+    return None if sys.modules["greenlet"].getcurrent() is getattr(hub, "greenlet", hub) else hub
 
 
 def wait(call: Call[T]) -> T:
     """Block until `call` ends. Where the sockets are patched, let the other greenlets run."""
-    library = socket.socket.__module__
-    if library.startswith(("gevent", "eventlet")):
-        return _wait_in_greenlet(call, library.partition(".")[0])
+    if (library := green_library()) and (hub := _hub(library)) is not None:
+        return _wait_in_greenlet(call, library, hub)
     return call.wait()
+
+
+def end_green_turn() -> float:
+    """Let any other greenlets run, and return when the caller must do so again."""
+    if (library := green_library()) and _hub(library) is not None:
+        sys.modules[library].sleep(0)
+    return time.monotonic() + TURN_SECONDS
 
 
 class _GreenWaiters:
@@ -63,8 +82,7 @@ class _GreenWaiters:
 _hubs: weakref.WeakKeyDictionary[object, _GreenWaiters] = weakref.WeakKeyDictionary()
 
 
-def _wait_in_greenlet(call: Call[T], library: str) -> T:
-    hub = importlib.import_module("gevent" if library == "gevent" else "eventlet.hubs").get_hub()
+def _wait_in_greenlet(call: Call[T], library: str, hub: object) -> T:
     waiters = _hubs.get(hub)
     if waiters is None:
         waiters = _hubs[hub] = _GreenWaiters(library)
@@ -101,6 +119,14 @@ class _Waiters:
 
 # An entry lives for as long as its loop is open, because only the loop's reader refers to it.
 _loops: weakref.WeakValueDictionary[int, _Waiters] = weakref.WeakValueDictionary()
+
+
+def pending_tasks() -> set[asyncio.Task[Any]]:
+    """Return the tasks of the running event loop, and of each open one that has made a call."""
+    loops = [waiters.loop for waiters in list(_loops.values())]
+    with contextlib.suppress(RuntimeError):
+        loops.append(asyncio.get_running_loop())
+    return {task for loop in loops if not loop.is_closed() for task in asyncio.all_tasks(loop)}
 
 
 async def run(call: Call[T]) -> T:

@@ -1,11 +1,16 @@
 """A block never runs without its lock, and a cancelled call leaves nothing behind."""
 
 import asyncio
+import contextlib
+import gc
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import FrameType
 
 import pytest
-from conftest import PATIENCE, Servers, queue_of, wait_until
+from conftest import PATIENCE, Run, Servers, queue_of, wait_until
 
 import kvstore
 from kvstore import Client
@@ -69,24 +74,116 @@ def test_second_entry_raises_and_releases_nothing(client: Client, key: str) -> N
         assert not lock.is_lost
 
 
-def test_closing_a_client_releases_only_what_is_unused(
+def test_closing_a_client_releases_all_but_a_block_if_nothing_else_runs(
+    run: Run, client: Client, key: str
+) -> None:
+    program = run(f"""
+        client = kvstore.Client()
+        idle, lease = client.with_options().lock("{key}"), client.lease()
+        thread = threading.Thread(target=lambda: client.lock("{key}-orphan"))
+        thread.start()
+        thread.join()
+        with client.lock("{key}-block"):
+            client.with_options().close()
+            assert not idle.is_lost
+            client.close()
+        lease.close()
+        try:
+            idle.release()
+        except kvstore.LockLost as error:
+            print(error)
+        os._exit(0)
+    """)
+    assert "closing its client" in program.finish()
+    assert client.leader(key) is None and client.leader(f"{key}-orphan") is None
+
+
+def test_closing_a_client_keeps_what_another_thread_may_use(
     servers: Servers, client: Client, key: str
 ) -> None:
-    closed, names = Client(servers.endpoints), ["idle", "orphan", "block", "taken", "handed"]
-    idle = closed.with_options(timeout=PATIENCE).lock(f"{key}-idle")
-    handed = closed.lock(f"{key}-handed")
-    thread = threading.Thread(target=lambda: closed.lock(f"{key}-orphan"))
-    thread.start()
-    thread.join()
-    with ThreadPoolExecutor(1) as pool, closed.lock(f"{key}-block"):
-        taken = pool.submit(closed.lock, f"{key}-taken").result()
-        assert pool.submit(lambda: handed.token).result()
-        closed.with_options().close()
-        assert not idle.is_lost
+    closed, names = Client(servers.endpoints), ["dropped", "kept", "taken", "handed"]
+    with ThreadPoolExecutor(1) as pool:
+        assert closed.try_lock(f"{key}-dropped")
+        kept = closed.lock(f"{key}-kept")
+        assert pool.submit(lambda: bool(closed.try_lock(f"{key}-taken"))).result()
+        handed = [closed.lock(f"{key}-handed")]
+        assert pool.submit(lambda: bool(handed.pop())).result()
         closed.close()
-        assert [name for name in names if client.leader(f"{key}-{name}")] == names[2:]
-    taken.release()
-    handed.release()
+        assert [name for name in names if client.leader(f"{key}-{name}")] == names[1:]
+        del kept
+        wait_until(lambda: client.leader(f"{key}-kept") is None)
+
+
+def test_closing_a_client_keeps_what_a_helper_task_has_taken(run: Run, key: str) -> None:
+    program = run(f"""
+        async def main():
+            client = kvstore.AsyncClient()
+            [lock] = await asyncio.gather(client.lock("{key}"))
+            if await asyncio.create_task(client.try_lock("{key}-dropped")):
+                await asyncio.create_task(client.close())
+                assert kvstore.Client().leader("{key}-dropped")
+            await lock.release()
+
+        asyncio.run(main())
+    """)
+    program.finish()
+
+
+@pytest.mark.parametrize(
+    "method", ["_statement", "_enter", "__exit__", "__aexit__", "close", "_close"]
+)
+def test_interrupted_entry_or_exit_releases_the_lock(
+    servers: Servers, client: Client, key: str, method: str
+) -> None:
+    def interrupt(frame: FrameType, event: str, _: object) -> None:
+        # A signal handler can raise here too, before the first line of a function.
+        if frame.f_code.co_name == method and "kvstore" in frame.f_globals["__name__"]:
+            raise ZeroDivisionError
+
+    async def main() -> None:
+        async with kvstore.AsyncClient(servers.endpoints).lock(key, ttl=3600):
+            sys.settrace(interrupt)
+
+    with pytest.raises(ZeroDivisionError):
+        if method == "__aexit__":
+            asyncio.run(main())
+        else:
+            lock = client.lock(key, ttl=3600)
+            sys.settrace(interrupt)
+            with lock:
+                pass
+    wait_until(lambda: (gc.collect(), client.leader(key))[1] is None)
+
+
+def test_entry_without_a_statement_outlives_its_references(client: Client, key: str) -> None:
+    contextlib.ExitStack().enter_context(client.lock(f"{key}-stack"))
+    lock = client.lock(key)
+    assert hasattr(lock, "__exit__")
+    lock.__enter__()
+    del lock
+    gc.collect()
+    for name in key, f"{key}-stack":
+        with pytest.raises(kvstore.LockTimeout):
+            client.lock(name, wait=0.1)
+
+
+def test_block_does_not_run_with_a_closed_lease(client: Client) -> None:
+    lease = client.lease()
+    lease.close()
+    with pytest.raises(kvstore.Error, match="lease is already"), lease:
+        pytest.fail("the lease is closed")
+
+
+def test_repeat_of_a_failed_release_reports_no_success(tmp_path: Path) -> None:
+    with kvstore.Node(tmp_path) as node:
+        node.wait_until_serving(PATIENCE)
+        client = node.client().with_options(timeout=2)
+        lock, lease = client.lock("job", ttl=3600), client.lease(3600)
+    for release in lock.release, lease.close:
+        with pytest.raises((kvstore.Unavailable, kvstore.OutcomeUnknown)):
+            release()
+        with pytest.raises(kvstore.Error, match="earlier release has failed"):
+            release()
 
 
 def test_closing_a_copy_ends_no_wait(client: Client, key: str) -> None:

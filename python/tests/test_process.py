@@ -10,6 +10,14 @@ from conftest import PATIENCE, Run, free_address, queue_of, wait_until
 import kvstore
 from kvstore import Client
 
+with_each_patch = pytest.mark.parametrize(
+    "patch",
+    [
+        "import gevent as green, gevent.monkey; gevent.monkey.patch_all()",
+        "import eventlet as green; green.monkey_patch()",
+    ],
+)
+
 
 def test_each_wait_releases_the_gil_and_ends_on_ctrl_c(run: Run, key: str, tmp_path: Path) -> None:
     members = {id: free_address() for id in (1, 2, 3)}
@@ -94,7 +102,7 @@ def test_inherited_locks_leases_and_watches_raise_and_do_nothing(run: Run, key: 
         client = kvstore.Client()
         lock, lease, watch = client.lock("{key}"), client.lease(), client.watch("{key}")
         if os.fork() == 0:
-            for use in [lock.__enter__, lock.close, lease.close, watch.next]:
+            for use in [lock.__enter__, lock.close, lease.__enter__, lease.close, watch.next]:
                 try:
                     use()
                 except kvstore.Error as error:
@@ -108,7 +116,7 @@ def test_inherited_locks_leases_and_watches_raise_and_do_nothing(run: Run, key: 
         assert client.put("{key}", "", lease=lease.id) == next(watch).revision
         lock.close()
     """)
-    assert program.finish().split() == ["forked"] * 4
+    assert program.finish().split() == ["forked"] * 5
 
 
 def test_inherited_client_and_mirror_work_in_children_and_theirs(
@@ -201,10 +209,7 @@ def test_daemon_keeps_the_files_that_reuse_inherited_descriptors(
     assert [path.read_text() for path in tmp_path.iterdir()] == ["own"] * 64
 
 
-@pytest.mark.parametrize(
-    "patch",
-    ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],
-)
+@with_each_patch
 def test_greenlets_take_turns_at_a_lock(
     run: Run, client: Client, key: str, patch: str, tmp_path: Path
 ) -> None:
@@ -232,13 +237,98 @@ def test_greenlets_take_turns_at_a_lock(
         if not child:
             signal.alarm({PATIENCE})
             # Every child under eventlet needs this, because the parent's hub has its epoll.
-            "eventlet" in sys.modules and eventlet.hubs.use_hub()
+            "eventlet" in sys.modules and green.hubs.use_hub()
         serve()
         if child:
             assert os.waitpid(child, 0)[1] == 0
     """)
     program.finish()
     assert client.get(key) == b"x" * 30
+
+
+@with_each_patch
+def test_greenlet_keeps_its_lock_when_the_client_is_closed(run: Run, key: str, patch: str) -> None:
+    program = run(f"""
+        {patch}
+        client = kvstore.Client()
+        lock = client.lock("{key}")
+        assert client.try_lock("{key}-dropped")
+        green.spawn(lambda: print(lock.is_lost))
+        client.close()
+        time.sleep(0.01)
+        lock.release()
+        print(kvstore.Client().leader("{key}-dropped"))
+    """)
+    assert program.finish().split() == ["False", "None"]
+
+
+@with_each_patch
+def test_backlog_lets_a_timeout_of_a_greenlet_fire(run: Run, key: str, patch: str) -> None:
+    program = run(f"""
+        {patch}
+        client = kvstore.Client()
+        watch = client.watch("{key}")
+        for n in range(100):
+            client.put("{key}", "")
+            client.put(f"{key}/{{n}}", "")
+        for stream in watch, client.scan("{key}"):
+            next(stream)
+            with green.Timeout(0.02, False):
+                for _ in range(99):
+                    next(stream)
+                    end = time.monotonic() + 0.005
+                    while time.monotonic() < end:
+                        pass
+                sys.exit("the timeout has not fired")
+    """)
+    program.finish()
+
+
+@with_each_patch
+def test_signal_handler_can_make_calls_in_the_hub(run: Run, key: str, patch: str) -> None:
+    program = run(f"""
+        {patch}
+
+        def handle(number, frame):
+            client = kvstore.Client()
+            print(client.add("{key}"), len(list(client.scan("{key}"))))
+
+        signal.signal(signal.SIGALRM, handle)
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        time.sleep(0.3)
+    """)
+    assert program.finish() == "1 1"
+
+
+@with_each_patch
+@pytest.mark.parametrize("before", ["", "kvstore.Client()"])
+def test_log_survives_a_late_patch_and_a_fork(run: Run, key: str, patch: str, before: str) -> None:
+    program = run(f"""
+        os.dup2(1, 2)
+        {before}
+        {patch}
+        kvstore.Client().get("{key}")
+        if child := os.fork():
+            assert os.waitpid(child, 0)[1] == 0
+        else:
+            "eventlet" in sys.modules and green.hubs.use_hub()
+            kvstore.Client().lock("{key}").release()
+            time.sleep(0.1)
+    """)
+    assert "Traceback" not in program.finish()
+
+
+def test_first_client_needs_no_new_thread(run: Run, client: Client, key: str) -> None:
+    program = run(f"""
+        def fail(thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        # Python 3.12 does this once the main thread has ended.
+        threading.Thread.start = fail
+        lock = kvstore.Client().lock("{key}", ttl=3600)
+    """)
+    program.finish()
+    assert client.leader(key) is None
 
 
 def test_exceptions_of_a_signal_handler_skip_no_item(run: Run, client: Client, key: str) -> None:
