@@ -25,11 +25,15 @@ const ESCAPING: &str = "trap 'exit 0' TERM; echo $PPID; \
     setsid -f sh -c \"$work\"; setsid -w sh -c \"$work\" & \
     exec 3<&0; (read status <&3; exit $status) & wait $!";
 
-fn next_pid(holder: &Background) -> Result<Pid> {
+/// Runs a program without the descriptors that a shell would pass on, such as that of the lock.
+const WITHOUT_DESCRIPTORS: &str =
+    "python3 -c 'import os, sys; os.closerange(3, 1024); os.execvp(sys.argv[1], sys.argv[1:])'";
+
+pub(crate) fn next_pid(holder: &Background) -> Result<Pid> {
     pid_from(&holder.line()?)
 }
 
-fn is_running(process: Pid) -> Result<bool> {
+pub(crate) fn is_running(process: Pid) -> Result<bool> {
     Ok(!has_ended(process, Duration::ZERO)?)
 }
 
@@ -73,6 +77,100 @@ fn stopped_watchdog_does_not_keep_the_job_running() -> Result<()> {
 }
 
 #[test]
+fn stopped_watchdog_does_not_keep_the_lock_after_the_job() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    for script in ["kill -STOP $PPID", "(sleep 0.2; kill -STOP $PPID) &"] {
+        Background::start(locked(&cluster, 0, "1h", script))?.expect_exit(0)?;
+    }
+    wait_for_contenders(&cluster, 0)
+}
+
+#[test]
+fn worker_that_keeps_handing_over_to_a_child_finishes_under_the_lock() -> Result<()> {
+    require_program("python3");
+    let cluster = bootstrapped(1)?;
+    let done = cluster.directory().join("done");
+    // The worker has no descriptor, and the daemon is a running child, so only a search can tell
+    // whether the job has ended.
+    let program = format!(
+        "import os, subprocess\n\
+         print(subprocess.Popen(['sleep', '100'], start_new_session=True).pid, flush=True)\n\
+         os.closerange(3, 1024)\n\
+         for _ in range(1000): os.fork() and os._exit(0)\n\
+         open('{}', 'w')",
+        done.display()
+    );
+    let script = format!("python3 -c \"{program}\" 2>&-");
+    let mut holder = Background::start(locked(&cluster, 0, "1h", &script))?;
+    let daemon = next_pid(&holder)?;
+    holder.expect_exit(0)?;
+    ensure!(done.exists() && is_running(daemon)?);
+    Ok(kill_process(daemon, Signal::KILL)?)
+}
+
+#[test]
+fn wait_for_a_background_process_does_not_keep_searching_the_process_table() -> Result<()> {
+    require_program("strace");
+    require_program("python3");
+    let cluster = bootstrapped(1)?;
+    let trace = cluster.directory().join("trace");
+    let traced = format!("exec strace -f -e trace=open,openat -o {}", trace.display());
+    for (script, most) in
+        [("true".to_owned(), 0), (format!("exec {WITHOUT_DESCRIPTORS} sh -c 'sleep 3 &'"), 5)]
+    {
+        Background::start(after(&traced, &locked(&cluster, 0, "1h", &script)))?.expect_exit(0)?;
+        let searches = fs::read_to_string(&trace)?.matches("\"/proc\",").count();
+        ensure!(searches <= most, "{searches} searches for {script}");
+    }
+    Ok(())
+}
+
+#[test]
+fn job_is_awaited_and_ended_if_proc_shows_another_namespace() -> Result<()> {
+    if !getuid().is_root() {
+        skip("only root can create a PID namespace");
+    }
+    require_program("python3");
+    let cluster = bootstrapped(1)?;
+    let script = format!("exec {WITHOUT_DESCRIPTORS} sh -c 'setsid -f sleep 1000; sleep 1000 &'");
+    // The substitution ends only when both descendants have closed its pipe.
+    let unshare = r#"exec unshare --pid --fork --kill-child sh -c 'output=$("$@"); echo $?' sh"#;
+    let mut holder = Background::start(after(unshare, &locked(&cluster, 0, "1h", &script)))?;
+    holder.expect_on_stderr("the lock stays held")?;
+    kv(&cluster, 0, "delete job/ --prefix")?;
+    holder.expect("3")?;
+    let said = holder.expect_exit(0)?;
+    ensure!(said.matches("(sleep)").count() == 1, "{said}");
+    Ok(())
+}
+
+#[test]
+fn close_leaves_every_descendant_running_unless_the_lock_is_lost() -> Result<()> {
+    for (ending, status) in [("0\n", 0), ("7\n", 7), ("terminated", 0), ("lost", 3)] {
+        let cluster = bootstrapped(1)?;
+        let script = format!("exec 2>&-; {ESCAPING}");
+        let arguments = ["lock", "job", "--close", "--ttl", "5s", "--", "sh", "-c", &script];
+        let mut holder = Background::start(kv_command(&cluster, 0, &arguments))?;
+        next_pid(&holder)?;
+        let workers: Vec<Pid> = (0..4).map(|_| next_pid(&holder)).collect::<Result<_>>()?;
+        match ending {
+            "terminated" => holder.signal(Signal::TERM)?,
+            "lost" => _ = kv(&cluster, 0, "delete job/ --prefix")?,
+            line => holder.write(line)?,
+        }
+        holder.expect_exit(status).context(ending)?;
+        wait_for_contenders(&cluster, 0)?;
+        for worker in workers {
+            ensure!(is_running(worker)? == (ending != "lost"), "{ending}");
+            if ending != "lost" {
+                kill_process(worker, Signal::KILL)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn background_process_of_a_successful_command_finishes_under_the_lock() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let script = "exec 3<&0; (read line <&3; echo $line) & echo $!";
@@ -85,7 +183,7 @@ fn background_process_of_a_successful_command_finishes_under_the_lock() -> Resul
     holder.write("finished\n")?;
     holder.expect("finished")?;
     let note = holder.expect_exit(0)?;
-    ensure!(note.contains(&format!("{background} (sh)")) && note.contains("setsid -f"), "{note}");
+    ensure!(note.contains(&format!("{background} (sh)")) && note.contains("--close"), "{note}");
     wait_for_contenders(&cluster, 0)
 }
 
@@ -139,8 +237,9 @@ fn process_whose_first_thread_has_exited_is_still_awaited() -> Result<()> {
 #[test]
 fn daemon_that_leaves_the_session_late_is_spared() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let script = "exec 3<&0; (read line <&3; exec setsid sleep 100 >&- 2>&-) & echo $!";
-    let mut holder = Background::start(locked(&cluster, 0, "1h", script))?;
+    let late = "exec 3<&0; (read line <&3; exec setsid sleep 100 >&- 2>&-) & echo $!";
+    let script = format!("exec {WITHOUT_DESCRIPTORS} sh -c '{late}'");
+    let mut holder = Background::start(locked(&cluster, 0, "1h", &script))?;
     let daemon = next_pid(&holder)?;
     holder.expect_on_stderr("the lock stays held")?;
     holder.write("\n")?;
@@ -237,8 +336,10 @@ fn process_that_cannot_be_ended_is_named_and_not_reported_as_ended() -> Result<(
 #[test]
 fn hidden_background_process_keeps_the_lock_and_a_hidden_daemon_does_not() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let script = "setsid -f $WORK 2>&-; read line; $WORK &";
-    let mut holder = without_right_to_signal(&cluster, "invisible", script)?;
+    let script = format!(
+        r#"work() {{ {WITHOUT_DESCRIPTORS} "$@" $WORK; }}; work setsid -f 2>&-; read line; work sh -c '"$@" &' sh"#
+    );
+    let mut holder = without_right_to_signal(&cluster, "invisible", &script)?;
     let daemon = next_pid(&holder)?;
     holder.write("\n")?;
     let background = next_pid(&holder)?;

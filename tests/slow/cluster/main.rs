@@ -31,6 +31,7 @@ mod inspect;
 mod last_copy;
 mod lease_renewals;
 mod loading;
+mod lock_beside_flock;
 mod lock_command;
 mod lock_job;
 mod lost_output;

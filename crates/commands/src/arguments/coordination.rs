@@ -128,6 +128,10 @@ pub(crate) struct LockArguments {
     pub(crate) ttl: Duration,
     #[command(flatten)]
     pub(crate) wait: LockWait,
+    /// Release the lock as soon as COMMAND exits, and leave its background processes running, like
+    /// `flock --close`
+    #[arg(long)]
+    pub(crate) close: bool,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) program: Vec<OsString>,

@@ -241,9 +241,8 @@ pub(crate) enum ClientCommand {
     /// Run a command while holding a lock
     ///
     /// If the lock's lease cannot be renewed, the command is ended before the lease can expire. After
-    /// a command that succeeds, the lock is held until its background processes have exited too,
-    /// except for those in another session, as under `setsid` or `su -c`. End a script under `su -c`
-    /// with `wait`.
+    /// a command that succeeds, the lock is held until its background processes have exited too. To
+    /// leave a daemon running, add --close.
     Lock(LockArguments),
     /// Run a command as the leader of an election, or observe one
     ///

@@ -21,7 +21,7 @@ use crate::arguments::bytes;
 use crate::arguments::coordination::{
     ElectArguments, LeaseCommand, LockArguments, TxnArguments, WatchArguments,
 };
-use crate::lock::{self, Claim};
+use crate::lock::{self, Claim, Leftovers};
 
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
@@ -193,14 +193,14 @@ impl Runner<'_> {
     }
 
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
-        let LockArguments { name, ttl, wait, program } = arguments;
+        let LockArguments { name, ttl, wait, close, program } = arguments;
         let claim = Claim {
             name: self.settings.name(name)?,
             value: Vec::new(),
             ttl: *ttl,
             wait: wait.limit(),
             timeout: self.settings.timeout,
-            is_election: false,
+            leftovers: if *close { Leftovers::Released } else { Leftovers::Awaited },
         };
         lock::run(&self.client, &claim, program)
     }
@@ -214,7 +214,7 @@ impl Runner<'_> {
             ttl: *ttl,
             wait: wait.limit(),
             timeout: None,
-            is_election: true,
+            leftovers: Leftovers::Ended,
         };
         lock::run(&self.client, &claim, program)
     }

@@ -2,32 +2,36 @@
 //!
 //! Only the process that has adopted the job's orphans can do that, which is the watchdog or, after
 //! its death, `kv_client`. The kernel tells a parent whether it has a running child, even if `/proc`
-//! hides that child.
+//! hides that child, so a job that leaves nothing behind needs no search of the process table. A
+//! search serves to signal or name processes, and to tell daemons from the other descendants.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
-use std::{fmt, io, mem, thread};
+use std::{fmt, io, thread};
 
 use kvstore_cli::print_error;
+use nix::unistd::{getpgid, getsid};
 use rustix::io::Errno;
-use rustix::process::{Pid, RawPid, Signal, getpid, kill_process, test_kill_process};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, test_kill_process, waitid,
+};
 use rustix::termios::{LocalModes, tcgetattr};
 
 use super::group::Group;
-use super::platform::{has_running_child, has_unlisted_process, hidden_child, process, processes};
+use super::platform::{
+    descendants, has_running_child, has_unlisted_process, hidden_children, is_running_child,
+};
 use super::schedule::now;
 
-/// How often a job is checked for running processes. No event reports that it has none.
+/// How often a job that is being ended is checked for running processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// An entry of the system's process table.
+/// A descendant of this process.
 pub(super) struct Process {
+    /// Its id in the PID namespace of this process.
     pub(super) id: Pid,
     pub(super) name: String,
-    pub(super) parent: RawPid,
-    pub(super) group: RawPid,
-    pub(super) session: RawPid,
+    pub(super) is_child: bool,
     pub(super) is_zombie: bool,
 }
 
@@ -37,10 +41,25 @@ impl fmt::Display for Process {
     }
 }
 
-/// Returns the children of this process that the process table lists.
-pub(super) fn children() -> Vec<Pid> {
-    let parent = getpid().as_raw_pid();
-    processes().filter(|process| process.parent == parent).map(|process| process.id).collect()
+/// Returns the children of this process that a search finds until `deadline`.
+pub(super) fn children(deadline: Duration) -> Vec<Pid> {
+    let descendants = descendants(&[], deadline).into_iter();
+    descendants.filter(|process| process.is_child).map(|process| process.id).collect()
+}
+
+/// Reaps `child` if it has exited, and consumes the report of its stop. Leaves the leader of `group`
+/// alone, so that its id stays reserved.
+pub(super) fn reap(child: Pid, group: Group) {
+    if child != group.0 {
+        let changes = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
+        _ = waitid(WaitId::Pid(child), changes | WaitIdOptions::NOHANG);
+    }
+}
+
+/// Converts `id` for nix. Unlike rustix, it accepts the id 0 of a group or session that began
+/// outside this PID namespace.
+fn for_nix(id: Pid) -> nix::unistd::Pid {
+    nix::unistd::Pid::from_raw(id.as_raw_pid())
 }
 
 /// Prints `line` on stderr without any risk of blocking the caller, which has a job to end in time.
@@ -67,35 +86,56 @@ pub(super) enum Ended {
     Late,
 }
 
+/// The descendants that do not count as part of the job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spared {
+    Nothing,
+    /// The descendants that have left the session of this process.
+    Daemons,
+    Everything,
+}
+
+impl Spared {
+    fn includes(self, id: Pid) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::Daemons => getsid(Some(for_nix(id))) != getsid(None),
+            Self::Everything => true,
+        }
+    }
+}
+
 /// The descendants of this process.
 pub(super) struct Job {
     pub(super) group: Group,
-    /// Whether the descendants that have left this process's session do not count.
-    pub(super) spares_daemons: bool,
     /// The children of this process that do not belong to the job, nor do their descendants.
     unrelated: Vec<Pid>,
     /// The processes that were reported because they may not be signalled.
     denied: Vec<Pid>,
+    /// A child that the last search has found running.
+    known_child: Option<Pid>,
 }
 
 impl Job {
     pub(super) fn new(group: Group, unrelated: Vec<Pid>) -> Self {
-        Self { group, spares_daemons: false, unrelated, denied: Vec::new() }
+        Self { group, unrelated, denied: Vec::new(), known_child: None }
     }
 
     /// Sends SIGTERM, and then SIGKILL at `kill_at`. Returns once no process is left.
-    pub(super) fn terminate(&mut self, kill_at: Duration) -> Ended {
-        if !has_running_child() && !has_unlisted_process(self.group.0) {
+    pub(super) fn terminate(&mut self, kill_at: Duration, spared: Spared) -> Ended {
+        if spared == Spared::Everything
+            || !has_running_child() && !has_unlisted_process(self.group.0)
+        {
             return Ended::Already;
         }
         // After `kill_at`, a stopped process must not run again, not even to handle SIGTERM.
         if now() < kill_at
-            && !self.signal(&[Signal::TERM, Signal::CONT], kill_at)
+            && !self.signal(&[Signal::TERM, Signal::CONT], spared, kill_at)
             && now() < kill_at
         {
             return Ended::BySignals;
         }
-        while now() < kill_at && self.signal(&[], kill_at) {
+        while now() < kill_at && self.signal(&[], spared, kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
         }
         // Also kill the main process directly, because it may have moved to another group.
@@ -103,7 +143,7 @@ impl Job {
         // A killed process may have just forked, or may still be finishing a system call, such as a
         // write to the protected resource.
         for round in 1.. {
-            if !self.signal(&[Signal::KILL], Duration::MAX) {
+            if !self.signal(&[Signal::KILL], spared, Duration::MAX) {
                 break;
             }
             // A process that may not be signalled can run on for hours.
@@ -113,24 +153,22 @@ impl Job {
     }
 
     /// Sends each of `signals` once to every process, and names those that may not be signalled.
-    /// Returns whether any process was running.
-    pub(super) fn signal(&mut self, signals: &[Signal], deadline: Duration) -> bool {
+    /// Returns whether any process may still be running.
+    pub(super) fn signal(
+        &mut self,
+        signals: &[Signal],
+        spared: Spared,
+        deadline: Duration,
+    ) -> bool {
         signals.iter().for_each(|signal| self.group.signal(*signal));
-        let running = self.running(deadline);
-        for process in &running {
+        let remaining = self.remaining(spared, deadline);
+        for process in remaining.iter().flatten() {
             self.report_if_denied(process);
-            if process.group != self.group.0.as_raw_pid() {
+            if getpgid(Some(for_nix(process.id))) != Ok(for_nix(self.group.0)) {
                 signals.iter().for_each(|signal| _ = kill_process(process.id, *signal));
             }
         }
-        !running.is_empty()
-            || has_unlisted_process(self.group.0)
-            || self.has_every_child() && has_running_child()
-    }
-
-    /// Returns whether every child of this process belongs to the job.
-    fn has_every_child(&self) -> bool {
-        !self.spares_daemons && self.unrelated.is_empty()
+        remaining.is_some()
     }
 
     /// Names `process` and the remedy on stderr, the first time that it may not be signalled.
@@ -145,56 +183,62 @@ impl Job {
         }
     }
 
-    /// Returns the running processes, without the daemons if `spares_daemons` is set, or `None` if
-    /// there are none. The list is empty if the system cannot name them.
-    pub(super) fn remaining(
-        &mut self,
-        spares_daemons: bool,
-        deadline: Duration,
-    ) -> Option<Vec<Process>> {
-        let spared = mem::replace(&mut self.spares_daemons, spares_daemons);
-        let running = self.running(deadline);
-        self.spares_daemons = spared;
-        (!running.is_empty() || has_unlisted_process(self.group.0)).then_some(running)
+    /// Returns whether any process may still be running. It searches only if the child that it has
+    /// found last has exited, or has become a daemon.
+    pub(super) fn is_running(&mut self, spared: Spared, deadline: Duration) -> bool {
+        self.known_child.is_some_and(|child| is_running_child(child) && !spared.includes(child))
+            || self.remaining(spared, deadline).is_some()
     }
 
-    /// Returns the job's running processes. It searches twice before it returns none, because one
-    /// search can miss a process whose parent has just forked it and exited.
-    fn running(&mut self, deadline: Duration) -> Vec<Process> {
-        let members = self.members(deadline);
-        if members.is_empty() { self.members(deadline) } else { members }
-    }
-
-    /// Searches for the job's running processes. Stops at `deadline`, because the search can be slow
-    /// on a machine with many processes.
-    fn members(&mut self, deadline: Duration) -> Vec<Process> {
-        let Some(local) = process(getpid()).filter(|_| has_running_child()) else {
-            return Vec::new();
-        };
-        let mut by_parent = BTreeMap::<RawPid, Vec<Process>>::new();
-        for process in processes().take_while(|_| now() < deadline) {
-            if !self.unrelated.contains(&process.id) {
-                by_parent.entry(process.parent).or_default().push(process);
+    /// Returns the running processes, or `None` if there are none. The list is empty if some may be
+    /// running that cannot be named now. The result means nothing after `deadline`.
+    ///
+    /// A search misses a process whose parent forks it and exits meanwhile. But each child of this
+    /// process stays listed until it is reaped, so the search then finds an ancestor as a zombie.
+    pub(super) fn remaining(&mut self, spared: Spared, deadline: Duration) -> Option<Vec<Process>> {
+        if has_unlisted_process(self.group.0) {
+            return Some(Vec::new());
+        }
+        // The second search finds the child of a process that has left the session during the first,
+        // and that of the command's main process, whose zombie does not count.
+        for _ in 0..2 {
+            if !has_running_child() {
+                return None;
+            }
+            let mut found = self.search(spared, deadline);
+            if !found.is_empty() {
+                found.extract_if(.., |it| it.is_zombie).for_each(|it| reap(it.id, self.group));
+                self.known_child = found.iter().find(|it| it.is_child).map(|it| it.id);
+                return Some(found);
             }
         }
+        self.has_every_child(spared).then(Vec::new)
+    }
+
+    /// Returns whether every child of this process belongs to the job.
+    fn has_every_child(&self, spared: Spared) -> bool {
+        spared == Spared::Nothing && self.unrelated.is_empty()
+    }
+
+    /// Searches for the job's running processes, and for its orphans that have not been reaped. Stops
+    /// at `deadline`, because the search can be slow on a machine with many processes.
+    fn search(&self, spared: Spared, deadline: Duration) -> Vec<Process> {
         let counts = |process: &Process| {
-            !process.is_zombie && (!self.spares_daemons || process.session == local.session)
+            (!process.is_zombie || process.is_child && process.id != self.group.0)
+                && !self.unrelated.contains(&process.id)
+                && !spared.includes(process.id)
         };
-        let mut members = Vec::new();
-        let mut parents = vec![local.id];
-        while let Some(parent) = parents.pop() {
-            for child in by_parent.remove(&parent.as_raw_pid()).unwrap_or_default() {
-                parents.push(child.id);
-                members.extend(Some(child).filter(counts));
+        let mut found = descendants(&self.unrelated, deadline);
+        found.retain(counts);
+        // A hidden descendant is found once its parent has exited, which makes it a child.
+        if found.iter().all(|process| process.is_zombie) {
+            let hidden = hidden_children(self.group.0, self.has_every_child(spared), deadline);
+            for child in hidden.filter(counts) {
+                if !found.push_mut(child).is_zombie {
+                    break;
+                }
             }
         }
-        // A hidden descendant is found once its parent has exited, which makes it a child.
-        if members.is_empty()
-            && let Some(hidden) =
-                hidden_child(self.group.0, &local, self.has_every_child(), deadline, counts)
-        {
-            members.push(hidden);
-        }
-        members
+        found
     }
 }

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, test_kill_process_grou
 
 use super::job::Process;
 
-/// Whether [`processes`] lists any.
+/// Whether [`descendants`] lists any.
 pub(super) const LISTS_PROCESSES: bool = false;
 
 /// Does nothing, because macOS cannot signal a process when its parent dies. Only `kv_client` ends
@@ -24,13 +24,8 @@ pub(super) fn adopt_orphans() -> io::Result<()> {
 }
 
 /// Returns no process, because macOS has no `/proc`. The job is then only the command's group.
-pub(super) fn processes() -> impl Iterator<Item = Process> {
-    std::iter::empty()
-}
-
-/// Returns `None`, like [`processes`].
-pub(super) fn process(_: Pid) -> Option<Process> {
-    None
+pub(super) fn descendants(_: &[Pid], _: Duration) -> Vec<Process> {
+    Vec::new()
 }
 
 /// Returns whether this process has children, and none has exited. The command is the watchdog's
@@ -40,15 +35,14 @@ pub(super) fn has_running_child() -> bool {
     matches!(waitid(WaitId::All, options), Ok(None))
 }
 
-/// Returns `None`, because [`has_unlisted_process`] finds the job.
-pub(super) fn hidden_child(
-    _: Pid,
-    _: &Process,
-    _: bool,
-    _: Duration,
-    _: impl Fn(&Process) -> bool,
-) -> Option<Process> {
-    None
+/// Returns `false`, because no search finds a child to ask about.
+pub(super) fn is_running_child(_: Pid) -> bool {
+    false
+}
+
+/// Returns no process, because [`has_unlisted_process`] finds the job.
+pub(super) fn hidden_children(_: Pid, _: bool, _: Duration) -> impl Iterator<Item = Process> {
+    std::iter::empty()
 }
 
 /// Returns whether the group has a process that is not a zombie. Unlike Linux, macOS rejects a

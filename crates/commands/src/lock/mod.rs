@@ -10,9 +10,8 @@
 //!   descendants.
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 //!
-//! Every descendant is ended, unless the command exits with 0 by itself. Then a descendant that has
-//! left the session is a daemon, and is spared. `lock` waits for the others, and `elect` ends them.
-//! After any exit of the command by itself, a descendant has a second to finish before it is ended.
+//! Every descendant is ended if the lock is lost. [`Leftovers`] says what happens to those that
+//! outlive the command while the lock is held.
 
 mod group;
 mod job;
@@ -68,7 +67,22 @@ pub(crate) struct Claim {
     pub(crate) wait: Option<Duration>,
     /// The user's `--timeout`, which does not limit that wait.
     pub(crate) timeout: Option<Duration>,
-    pub(crate) is_election: bool,
+    pub(crate) leftovers: Leftovers,
+}
+
+/// What happens to the descendants that are still running when the command exits.
+///
+/// Unless they are `Released`, all of them are ended immediately after a command that was asked to
+/// end, and a second after a command that has failed by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leftovers {
+    /// After a success, the lock is held while a descendant is in the session, or while any process
+    /// has the descriptor that the command has inherited. The latter is the rule of `flock`.
+    Awaited,
+    /// After a success, the descendants in the session are ended after a second.
+    Ended,
+    /// The lock is released and they run on, whatever the command's status is.
+    Released,
 }
 
 /// Something that the main thread waits for.

@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use kvstore_client::{Lock, LockLoss};
 use rustix::process::Signal;
 
-use super::Claim;
-use super::Event;
 use super::group::{Change, status_for_signal};
-use super::job::Ended;
+use super::job::{Ended, Spared};
 use super::schedule::{Schedule, now};
 use super::terminal::Terminal;
 use super::watchdog::{Order, Watchdog};
+use super::{Claim, Event, Leftovers};
 
 /// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
@@ -60,7 +59,7 @@ pub(super) fn run(
     program: &[OsString],
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
-    let watchdog = Watchdog::start(program, lock.token())?;
+    let watchdog = Watchdog::start(program, lock.token(), claim.leftovers == Leftovers::Awaited)?;
     let terminal = Terminal::open(watchdog.group);
     let Some(schedule) = Schedule::first(lock, claim.ttl) else {
         return Ok(Ending::Lost(loss_reason(lock), None));
@@ -87,21 +86,31 @@ impl Supervisor<'_> {
         {
             return Ending::Lost(why.clone(), None);
         }
+        let leftovers = self.claim.leftovers;
         if let Ok(status) = result
+            && leftovers != Leftovers::Released
             && self.interruption.is_none()
         {
             // Even processes that will be ended get a moment, because a shell does not wait for
             // its process substitutions, which may still be writing the command's output.
-            let is_brief = status != 0 || self.claim.is_election;
-            let order = Order::Await { is_brief, spares_daemons: status == 0 };
+            let is_brief = status != 0 || leftovers == Leftovers::Ended;
+            let spared = if status == 0 { Spared::Daemons } else { Spared::Nothing };
+            let order = Order::Await { is_brief, spared };
             let awaited = self.await_descendants(order, events);
             result = awaited.map(|later| if status == 0 { later } else { status });
         }
         // A signal that this process has forwarded has killed the witness too.
         let typed = self.terminal.take_back().filter(|signal| self.interruption != Some(*signal));
         self.interruption = self.interruption.or(typed);
-        let spares_daemons = result == Ok(0) && self.interruption.is_none();
-        let ended = self.watchdog.end_job(self.schedule.kill_time_from_now(), spares_daemons);
+        let spared = match (leftovers, &result, self.interruption) {
+            // A wait that was not cut short has left nothing to end.
+            (Leftovers::Released, Ok(_), _) | (Leftovers::Awaited, Ok(0), None) => {
+                Spared::Everything
+            }
+            (Leftovers::Ended, Ok(0), None) => Spared::Daemons,
+            _ => Spared::Nothing,
+        };
+        let ended = self.watchdog.end_job(self.schedule.kill_time_from_now(), spared);
         match result {
             Err(why) => Ending::Lost(why, Some(ended)),
             // A process that could not be signalled may have outlived the lock.

@@ -17,7 +17,7 @@ use rustix::net::{
 use rustix::process::{Pid, Signal, getppid, kill_process};
 
 use crate::lock::group::{Change, Group};
-use crate::lock::job::Ended;
+use crate::lock::job::{Ended, Spared};
 use crate::lock::schedule::Schedule;
 
 /// What `kv_client` asks of the watchdog.
@@ -28,9 +28,9 @@ pub(in crate::lock) enum Order {
     /// Name the processes that a signal, which was meant to end the job, may not reach.
     NameDenied,
     /// Report when no process of the job is left or, if the wait `is_brief`, after a second.
-    Await { is_brief: bool, spares_daemons: bool },
+    Await { is_brief: bool, spared: Spared },
     /// End the job now.
-    End { kill_at: Duration, spares_daemons: bool },
+    End { kill_at: Duration, spared: Spared },
 }
 
 /// What the watchdog reports to `kv_client`.
@@ -80,6 +80,15 @@ impl Channel {
         Ok((words.map(|word| OsString::from_vec(word.to_vec())).collect(), stdin))
     }
 
+    /// Sends whether the command inherits a descriptor that holds the lock.
+    pub(super) fn send_has_descriptor(&self, has_descriptor: bool) -> io::Result<()> {
+        (&self.0).write_all(&[has_descriptor.into()])
+    }
+
+    pub(super) fn receive_has_descriptor(&self) -> io::Result<bool> {
+        Ok(self.receive()? == [1])
+    }
+
     pub(super) fn send_group(&self, group: Group) -> io::Result<()> {
         (&self.0).write_all(&group.0.as_raw_nonzero().get().to_ne_bytes())
     }
@@ -93,12 +102,8 @@ impl Channel {
         let words = match order {
             Order::Follow(times) => [0, times.terminate_at.as_nanos(), times.kill_at.as_nanos()],
             Order::NameDenied => [1, 0, 0],
-            Order::Await { is_brief, spares_daemons } => {
-                [2, is_brief.into(), spares_daemons.into()]
-            }
-            Order::End { kill_at, spares_daemons } => {
-                [3, spares_daemons.into(), kill_at.as_nanos()]
-            }
+            Order::Await { is_brief, spared } => [2, spared as u128, is_brief.into()],
+            Order::End { kill_at, spared } => [3, spared as u128, kill_at.as_nanos()],
         };
         (&self.0).write_all(words.map(u128::to_ne_bytes).as_flattened())
     }
@@ -106,15 +111,17 @@ impl Channel {
     pub(super) fn receive_order(&self) -> io::Result<Order> {
         let word = || self.receive().map(u128::from_ne_bytes);
         let time = Duration::from_nanos_u128;
+        let spared = |word| {
+            let mut cases = [Spared::Daemons, Spared::Everything].into_iter();
+            cases.find(|case| *case as u128 == word).unwrap_or(Spared::Nothing)
+        };
         Ok(match [word()?, word()?, word()?] {
             [0, first, last] => {
                 Order::Follow(Schedule { terminate_at: time(first), kill_at: time(last) })
             }
             [1, ..] => Order::NameDenied,
-            [2, brief, spares] => {
-                Order::Await { is_brief: brief == 1, spares_daemons: spares == 1 }
-            }
-            [_, spares, last] => Order::End { kill_at: time(last), spares_daemons: spares == 1 },
+            [2, case, brief] => Order::Await { is_brief: brief == 1, spared: spared(case) },
+            [_, case, last] => Order::End { kill_at: time(last), spared: spared(case) },
         })
     }
 
@@ -144,7 +151,7 @@ impl Channel {
     }
 
     /// Waits up to `timeout` until a message has arrived or the channel is closed, and returns
-    /// whether that has happened.
+    /// whether that has happened. A signal ends the wait early.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let timeout = Timespec::try_from(timeout).ok();
         poll(&mut [PollFd::new(&self.0, PollFlags::IN)], timeout.as_ref()) == Ok(1)

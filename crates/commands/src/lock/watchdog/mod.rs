@@ -5,6 +5,7 @@
 //! watchdog ends the job. This module is the side of `kv_client`, and [`process`] is the other.
 
 mod channel;
+mod descriptor;
 mod process;
 
 use std::ffi::OsString;
@@ -16,14 +17,16 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use kvstore_core::types::Revision;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, wait, waitid,
+};
 
 pub(super) use self::channel::Order;
 use self::channel::{Channel, Report};
 pub(super) use self::process::main;
 use super::group::{Change, Group};
-use super::job::{Ended, Job, children};
-use super::platform::{adopt_orphans, this_program};
+use super::job::{Ended, Job, Spared, children};
+use super::platform::{adopt_orphans, has_running_child, this_program};
 use super::schedule::now;
 
 /// How often `kv_client` checks on a watchdog that is ending the job.
@@ -49,9 +52,13 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     /// Starts a watchdog, which prepares the process of `program`. That process is stopped until
-    /// its group gets SIGCONT.
-    pub(super) fn start(program: &[OsString], token: Revision) -> io::Result<Self> {
-        let inherited = children();
+    /// its group gets SIGCONT. If it `has_descriptor`, it inherits a [`descriptor`] that holds the lock.
+    pub(super) fn start(
+        program: &[OsString],
+        token: Revision,
+        has_descriptor: bool,
+    ) -> io::Result<Self> {
+        let inherited = if has_running_child() { children(Duration::MAX) } else { Vec::new() };
         adopt_orphans()?;
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = Command::new(this_program()?);
@@ -63,6 +70,7 @@ impl Watchdog {
         drop(command);
         let channel = Channel(ours);
         channel.send_command(program, io::stdin())?;
+        channel.send_has_descriptor(has_descriptor)?;
         let group =
             channel.receive_group().map_err(|_| io::Error::other("the watchdog has exited"))?;
         // A watchdog that was stopped must not be able to block `kv_client`.
@@ -77,6 +85,12 @@ impl Watchdog {
     /// Reads the watchdog's reports, each of which it announces with SIGCHLD. Returns the latest
     /// change of the command's main process since the last call.
     pub(super) fn change(&mut self) -> Option<Change> {
+        // A stopped watchdog could neither report the end of the job, nor bring it about.
+        let watchdog = Pid::from_child(&self.process);
+        let stop = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
+        if self.is_running() && matches!(waitid(WaitId::Pid(watchdog), stop), Ok(Some(_))) {
+            _ = kill_process(watchdog, Signal::CONT);
+        }
         let mut latest = None;
         while let Some(report) = self.channel.receive_report() {
             match report {
@@ -93,7 +107,7 @@ impl Watchdog {
     }
 
     /// Ends the job, with SIGKILL at `kill_at`, and returns once no process is left.
-    pub(super) fn end_job(&mut self, kill_at: Duration, spares_daemons: bool) -> Ended {
+    pub(super) fn end_job(&mut self, kill_at: Duration, spared: Spared) -> Ended {
         let mut is_ordered = false;
         loop {
             self.change();
@@ -103,13 +117,11 @@ impl Watchdog {
             if !self.is_running() {
                 // This process has adopted the watchdog's children.
                 let mut job = Job::new(self.group, self.inherited.clone());
-                job.spares_daemons = spares_daemons;
-                return *self.ended.insert(job.terminate(kill_at));
+                return *self.ended.insert(job.terminate(kill_at, spared));
             }
-            is_ordered = is_ordered || self.send(Order::End { kill_at, spares_daemons }).is_ok();
-            // The watchdog may be stopped, or may not get the CPU in time.
-            _ = kill_process(Pid::from_child(&self.process), Signal::CONT);
-            if kill_at <= now() {
+            is_ordered = is_ordered || self.send(Order::End { kill_at, spared }).is_ok();
+            // The watchdog may not get the CPU in time.
+            if kill_at <= now() && spared != Spared::Everything {
                 self.group.signal(Signal::KILL);
             }
             self.channel.wait(CHECK_INTERVAL);
@@ -119,7 +131,7 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.end_job(Duration::ZERO, false);
+        self.end_job(Duration::ZERO, Spared::Nothing);
         _ = self.process.kill();
         _ = self.process.wait();
         // Reap the adopted zombies, because the first process of a container may never do so.

@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
@@ -10,19 +11,20 @@ use kvstore_cli::print_error;
 use kvstore_client::unstable::SUSPEND_CHECK_INTERVAL;
 use rustix::io::retry_on_intr;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use super::NAME;
 use super::channel::{Channel, Order, Report};
-use crate::lock::group::{Change, Leader};
-use crate::lock::job::{Ended, Job, children, note};
+use super::descriptor::Descriptor;
+use crate::lock::group::{Change, Group, Leader};
+use crate::lock::job::{Ended, Job, Spared, children, note, reap};
 use crate::lock::platform::adopt_orphans;
 use crate::lock::schedule::{Schedule, now};
 
 /// The minimum time between two searches for orphans to reap. Each reads the whole process table.
 const REAP_INTERVAL: Duration = Duration::from_millis(25);
 /// How long the descendants of a command may outlive it before they are named, which ends a
-/// brief wait. From then on, it is also the time between two searches for orphans.
+/// brief wait. From then on, it is also the minimum time between two searches for orphans.
 const NAME_AFTER: Duration = Duration::from_secs(1);
 /// How long a blocked stderr may delay the end of the processes that are named on it.
 const NOTE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -45,7 +47,10 @@ fn run() -> io::Result<()> {
     adopt_orphans()?;
     let channel = Arc::new(Channel(io::stdin().as_fd().try_clone_to_owned()?.into()));
     let (program, stdin) = channel.receive_command()?;
+    let pipe = channel.receive_has_descriptor()?.then(Descriptor::create).transpose()?;
+    let (descriptor, inherited) = pipe.unzip();
     let leader = Leader::prepare(&program, stdin)?;
+    drop(inherited);
     // Ignore these signals. A service manager sends them to all processes of a service, and the
     // watchdog must stay until the job has exited. An earlier handler would undo `nohup` for the
     // command.
@@ -56,7 +61,7 @@ fn run() -> io::Result<()> {
     channel.send_group(job.group)?;
     let reports = Arc::clone(&channel);
     thread::Builder::new().spawn(move || follow_children(&leader, &reports))?;
-    _ = channel.send_report(Report::Ended(obey(&channel, &mut job)));
+    _ = channel.send_report(Report::Ended(obey(&channel, &mut job, descriptor)));
     // Keep the id of the command's group reserved for as long as `kv_client` may signal it.
     while channel.receive_order().is_ok() {}
     Ok(())
@@ -64,7 +69,7 @@ fn run() -> io::Result<()> {
 
 /// Carries out the orders of `kv_client` until the job has ended. Ends the job if the schedule runs
 /// out, or if the channel is closed.
-fn obey(channel: &Channel, job: &mut Job) -> Ended {
+fn obey(channel: &Channel, job: &mut Job, mut descriptor: Option<Descriptor>) -> Ended {
     let mut schedule: Option<Schedule> = None;
     let mut awaited: Option<Awaited> = None;
     loop {
@@ -81,17 +86,15 @@ fn obey(channel: &Channel, job: &mut Job) -> Ended {
         {
             None if !left.is_zero() => {}
             None | Some(Err(_)) => {
-                return job.terminate(schedule.map_or_default(Schedule::kill_time_from_now));
+                let kill_at = schedule.map_or_default(Schedule::kill_time_from_now);
+                return job.terminate(kill_at, Spared::Nothing);
             }
             Some(Ok(Order::Follow(next))) => schedule = Some(next),
-            Some(Ok(Order::NameDenied)) => _ = job.signal(&[], terminate_at),
-            Some(Ok(Order::Await { is_brief, spares_daemons })) => {
-                awaited = Some(Awaited { since: now(), is_brief, spares_daemons, is_named: false });
+            Some(Ok(Order::NameDenied)) => _ = job.signal(&[], Spared::Nothing, terminate_at),
+            Some(Ok(Order::Await { is_brief, spared })) => {
+                awaited = Some(Awaited::new(is_brief, spared, descriptor.take()));
             }
-            Some(Ok(Order::End { kill_at, spares_daemons })) => {
-                job.spares_daemons = spares_daemons;
-                return job.terminate(kill_at);
-            }
+            Some(Ok(Order::End { kill_at, spared })) => return job.terminate(kill_at, spared),
         }
     }
 }
@@ -100,16 +103,42 @@ fn obey(channel: &Channel, job: &mut Job) -> Ended {
 struct Awaited {
     since: Duration,
     is_brief: bool,
-    spares_daemons: bool,
+    spared: Spared,
+    descriptor: Option<Descriptor>,
     is_named: bool,
+    /// Whether a child may have exited since `reaped_at`.
+    has_zombie: Arc<AtomicBool>,
+    reaped_at: Duration,
 }
 
 impl Awaited {
+    fn new(is_brief: bool, spared: Spared, descriptor: Option<Descriptor>) -> Self {
+        let (since, has_zombie) = (now(), Arc::new(AtomicBool::new(true)));
+        // The signal also interrupts the wait for an order, so the job's end is seen immediately.
+        _ = signal_hook::flag::register(SIGCHLD, Arc::clone(&has_zombie));
+        // A job that has failed is ended, whichever process has its descriptor.
+        let descriptor = descriptor.filter(|_| !is_brief);
+        Self { since, is_brief, spared, descriptor, is_named: false, has_zombie, reaped_at: since }
+    }
+
     /// Returns whether the wait for `job` is over. Names the remaining processes once.
     fn is_over(&mut self, job: &mut Job, deadline: Duration) -> bool {
-        let Some(running) = job.remaining(self.spares_daemons, deadline) else { return true };
+        let is_open = self.descriptor.as_ref().is_some_and(Descriptor::is_open);
+        if !is_open && !job.is_running(self.spared, deadline) {
+            return true;
+        }
+        if now() >= self.reaped_at + NAME_AFTER && self.has_zombie.swap(false, Ordering::Relaxed) {
+            reap_orphans(job.group, deadline);
+            self.reaped_at = now();
+        }
         if !self.is_named && now() >= self.since + NAME_AFTER {
             self.is_named = true;
+            // If no process is in the session, one of the daemons has the descriptor.
+            let running = match job.remaining(self.spared, deadline) {
+                None if is_open => job.remaining(Spared::Nothing, deadline).unwrap_or_default(),
+                None => return true,
+                Some(running) => running,
+            };
             let names = running.iter().take(MAX_NAMED).map(|process| format!(", {process}"));
             let names = String::from_iter(names).replacen(',', ":", 1);
             let more = if running.len() > MAX_NAMED { ", ..." } else { "" };
@@ -124,42 +153,39 @@ impl Awaited {
             }
             _ = note(format!(
                 "kv_client: the command has exited, but the lock stays held until its processes \
-                 have too{names}{more}. To leave a daemon running, start it with `setsid -f`"
+                 have too{names}{more}. To release the lock without them, add --close"
             ));
         }
         false
     }
 
-    /// Returns the time until the next search, which grows so that a long wait costs little.
+    /// Returns the time until the next check. No signal reports that a process has left the session
+    /// or has closed the descriptor, which a daemon does soon after its start.
     fn next_check(&self) -> Duration {
         Duration::from_millis(1) + now().saturating_sub(self.since) / 8
     }
 }
 
-/// Reports the changes of the command's main process, and reaps the adopted orphans.
+/// Reaps the adopted orphans that have exited. It names each of them, because a wait for any child
+/// could reap the main process.
+fn reap_orphans(group: Group, deadline: Duration) {
+    children(deadline).into_iter().for_each(|child| reap(child, group));
+}
+
+/// Reports the changes of the command's main process, and reaps the adopted orphans until it has
+/// exited. It must not reap later, because [`Job::remaining`] relies on their zombies.
 fn follow_children(leader: &Leader, channel: &Channel) -> io::Result<()> {
     let changes = WaitIdOptions::EXITED | WaitIdOptions::STOPPED;
-    let reap_and_sleep = |interval| {
-        // Name each orphan, because waiting for any child could reap the main process.
-        for orphan in children().into_iter().filter(|child| *child != leader.group().0) {
-            _ = waitid(WaitId::Pid(orphan), changes | WaitIdOptions::NOHANG);
-        }
-        thread::sleep(interval);
-    };
     loop {
         retry_on_intr(|| waitid(WaitId::All, changes | WaitIdOptions::NOWAIT))?;
         let Some(change) = leader.change()? else {
-            reap_and_sleep(REAP_INTERVAL);
+            reap_orphans(leader.group(), Duration::MAX);
+            thread::sleep(REAP_INTERVAL);
             continue;
         };
         channel.send_report(Report::Changed(change))?;
         if let Change::Exited(_) = change {
-            break;
+            return Ok(());
         }
-    }
-    // The main process is a zombie now, so a wait for any child would not block.
-    thread::sleep(NAME_AFTER);
-    loop {
-        reap_and_sleep(NAME_AFTER);
     }
 }
