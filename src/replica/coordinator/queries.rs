@@ -70,6 +70,11 @@ impl Replica {
         self.catch_up.is_complete(&self.raft)
     }
 
+    /// Returns when this node started.
+    pub(crate) fn started(&self) -> Instant {
+        self.observations.event_log.started
+    }
+
     /// Returns a member whose cluster runs on without entries that this node knows to be committed,
     /// if the verdict is that this node must stop for it.
     pub fn displaced_by(&self, now: Instant) -> Option<Member> {

@@ -25,7 +25,7 @@ fn timely_term(index: LogIndex, timely_after: Option<LogIndex>, log: &Log) -> Op
 /// Logs and counts Raft's events.
 pub(crate) struct EventLog {
     /// When this process started.
-    started: Instant,
+    pub(crate) started: Instant,
     violation_lines: LineLimit,
     /// The Raft events from the last turn of the event loop.
     pub(crate) events: Vec<RaftEvent>,

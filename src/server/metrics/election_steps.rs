@@ -101,13 +101,15 @@ pub(crate) struct ElectionSteps {
     boot: BootNumber,
     /// The wall-clock time of `Instant::ZERO`, as a duration since the Unix epoch.
     origin: Duration,
+    /// When this node started, which a [`Timeline`] gives if the node has heard no leader since.
+    started: Instant,
 }
 
 impl ElectionSteps {
     /// Creates an empty buffer. `origin` is the wall-clock time of `Instant::ZERO`, as a duration
     /// since the Unix epoch.
-    pub(crate) fn new(boot: BootNumber, origin: Duration) -> Self {
-        Self { boot, origin, ..Self::default() }
+    pub(crate) fn new(boot: BootNumber, origin: Duration, started: Instant) -> Self {
+        Self { boot, origin, started, ..Self::default() }
     }
 
     /// Records a step, and drops the oldest one if the buffer is full.
@@ -192,7 +194,8 @@ impl ElectionSteps {
         // These are the same durations as in the log line `elected leader`.
         let timeline = timeline.map(|timeline| {
             let [noticed, _, committed] = timeline.steps(at).map(|step| step.as_secs_f64() * 1e3);
-            json!({ "noticed": noticed, "committed": committed })
+            let is_since_start = timeline.last_heard == self.started;
+            json!({ "noticed": noticed, "committed": committed, "is_since_start": is_since_start })
         });
         let data = json!({
             "at_us": self.micros_at(at),
@@ -213,7 +216,7 @@ mod tests {
     use super::*;
 
     fn steps(count: u64) -> ElectionSteps {
-        let mut steps = ElectionSteps::new(BootNumber(9), Duration::from_secs(100));
+        let mut steps = ElectionSteps::new(BootNumber(9), Duration::from_secs(100), Instant::ZERO);
         (0..count).for_each(|term| {
             steps.note(Instant::from_millis(term), StepKind::Elected, None, Term(term))
         });

@@ -177,7 +177,7 @@ fn create_node(
     }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;
-    bus.steps = ElectionSteps::new(boot, clock.unix_origin());
+    bus.steps = ElectionSteps::new(boot, clock.unix_origin(), replica.started());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 

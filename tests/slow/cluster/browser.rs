@@ -258,6 +258,59 @@ fn failover_of_a_frozen_leader_takes_as_long_in_the_view_as_in_the_log() -> Resu
 }
 
 #[test]
+fn election_after_a_restart_of_all_nodes_is_not_shown_as_a_failover() -> Result<()> {
+    let browser = Browser::open()?;
+    let mut cluster = bootstrapped(3)?;
+    // Stopped followers cannot elect a leader while the others are killed.
+    (1..3).try_for_each(|node| stop(&cluster, node))?;
+    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    let since = Instant::now();
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    let line = cluster.wait_for(since, |line| line.text.contains("after this node started"))?;
+    let term = line
+        .text
+        .split("term=")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .context("no term")?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(line.node)))?;
+    browser.run(&format!("chosen = 'term {term}'"))?;
+    browser.wait_for_text("choice", " ms after its start")?;
+    let steps = browser.wait_for_text("steps", &format!("Node {} starts. ", line.node + 1))?;
+    ensure!(!steps.contains("hears nothing") && !steps.contains("has failed"), "{steps}");
+    Ok(())
+}
+
+#[test]
+fn transfers_in_quick_succession_are_separate_elections() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(3)?;
+    for node in [2, 3] {
+        let transfer = kv(&cluster, 0, &format!("transfer {node}"))?;
+        ensure!(transfer.status == 0, "{transfer:?}");
+    }
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    browser.wait_until("fresh().length === 3")?;
+    // The script shortens each long gap between the steps, so the machine's speed does not matter.
+    let shown = browser.run(
+        "const steps = [...feeds.values()].flatMap(({ steps }) => [...steps.values()]);
+         steps.sort((a, b) => a.at_us - b.at_us);
+         const gaps = steps.map(({ at_us }, place) => at_us - (steps[place - 1]?.at_us ?? at_us));
+         gaps.forEach((gap, place) => {
+             if (place) steps[place].at_us = steps[place - 1].at_us + Math.min(gap, 5e5);
+         });
+         for (const feed of feeds.values()) feed.offset = 0;
+         return elections().filter(({ cause }) => cause === 'leadership transfer').map(({ rows, begin }) => ({
+             winners: rows.filter(({ what }) => what === 'elected').map(({ node }) => node),
+             is_negative: rows.some(({ at }) => at < begin),
+         }))",
+    )?;
+    let election = |winner: u64| json!({ "winners": [winner], "is_negative": false });
+    assert_eq!(shown, json!([election(3), election(2)]));
+    Ok(())
+}
+
+#[test]
 fn late_first_commit_belongs_to_the_election_of_its_term() -> Result<()> {
     let browser = Browser::open()?;
     let cluster = bootstrapped(1)?;

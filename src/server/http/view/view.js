@@ -457,7 +457,27 @@ function elections() {
     if (!own && (!place || step.at - steps[place - 1].at > 1000)) groups.push([]);
     (own || groups.at(-1)).push(step);
   });
-  return groups.filter((group) => group.some(({ what, way }) => what === "vote asked" && way === "out" || what === "elected")).slice(-6).reverse().map(describeElection);
+  return groups.flatMap(splitByWinner).filter((group) => group.some(({ what, way }) => what === "vote asked" && way === "out" || what === "elected")).slice(-6).reverse().map(describeElection);
+}
+
+// Separates elections that have followed each other within a second. A step belongs to the first term
+// with a winner that is not before its own.
+function splitByWinner(group) {
+  const isWin = ({ what }) => what === "elected" || what === "new leader";
+  const won = [...new Set(group.filter(isWin).map(({ term }) => term))].sort((a, b) => a - b);
+  const parts = [...won, Infinity].map((last) => ({ last, steps: [] }));
+  const requested = new Map(), followed = new Map();
+  for (const step of group) {
+    const { what, node, member, way } = step;
+    if (isWin(step)) followed.set(node, step.term);
+    if (way) requested.set(`${node} ${member} ${what} ${way}`, step.term);
+    const request = `${node} ${member} ${REQUEST_OF[what]} ${way === "in" ? "out" : "in"}`;
+    // A rejection carries the voter's term. A lost link has none, and leads to the next election.
+    const term = step.granted === false ? requested.get(request) ?? step.term
+      : step.term || (followed.get(node) ?? 0) + 1;
+    parts.find(({ last }) => term <= last).steps.push(step);
+  }
+  return parts.map(({ steps }) => steps);
 }
 
 // Corrects the clock offsets between nodes from their message round trips, which is more precise than the
@@ -505,7 +525,8 @@ const CAUSE_TEXT = {
 };
 const STEP_TEXT = {
   "last heard": (s) => `Node ${nameOf(s.node)} hears nothing from a leader after this moment.`,
-  "detected": (s) => `Node ${nameOf(s.node)} suspects that the leader has failed: its election timer expired after ${s.waited.toFixed(1)} ms.`,
+  "started": (s) => `Node ${nameOf(s.node)} starts. It does not know how long the cluster has had no leader.`,
+  "detected": (s) => `Node ${nameOf(s.node)} ${s.is_since_start ? "has found no leader" : "suspects that the leader has failed"}: its election timer expired after ${s.waited.toFixed(1)} ms.`,
   "link lost": (s) => `Node ${nameOf(s.node)} has lost its connection to node ${nameOf(s.member)}.`,
   "presumed dead": (s) => `Node ${nameOf(s.node)} presumes that node ${nameOf(s.member)} is dead: it cannot reconnect to that process.`,
   "pre-vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for a pre-vote: would you vote for me?`,
@@ -520,14 +541,14 @@ const STEP_TEXT = {
 };
 
 // Returns the steps that precede the messages of a failover. The winner reports their times with its
-// first commit, counted as in its log: from its last contact with the old leader.
+// first commit, counted as in its log: from its last contact with the old leader, or else from its start.
 function detection(served) {
   if (!served?.timeline_ms || ["bootstrap", "only voter"].includes(served.cause)) return [];
-  const { noticed: waited, committed } = served.timeline_ms, { node } = served;
+  const { noticed: waited, committed, is_since_start } = served.timeline_ms, { node } = served;
   // Start 2 µs early, so that rounding cannot sort these steps after the messages of the same turn.
   const at = served.at - committed - .002;
-  const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited }] : [];
-  return [{ what: "last heard", node, at }, ...detected];
+  const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited, is_since_start }] : [];
+  return [{ what: is_since_start ? "started" : "last heard", node, at }, ...detected];
 }
 
 function describeElection(group) {
@@ -538,10 +559,11 @@ function describeElection(group) {
   const exchanged = messages(group).map((m) => ({ ...m, at: m.sent ?? m.received }));
   const served = group.find(({ what, term }) => what === "first commit" && term === won?.term), earlier = detection(served);
   const rows = [...earlier, ...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
-  const begin = (earlier[0] ?? rows[0]).at;
+  const begin = rows[0].at;
   const started = rows.find(({ what, term }) => what === "election started" && term === won?.term);
   const took = served ? `, ${(earlier.length ? served.timeline_ms.committed : served.at - begin).toFixed(1)} ms` : "";
-  const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}` : "No winner";
+  const since = earlier[0]?.what === "started" ? " after its start" : "";
+  const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}${since}` : "No winner";
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
 
