@@ -220,6 +220,25 @@ fn caption_explains_a_split_vote_after_a_freeze() -> Result<()> {
 }
 
 #[test]
+fn caption_explains_a_split_vote_after_the_leader_is_cut_off() -> Result<()> {
+    let page = Playground::open()?;
+    page.play(&["7. Uncommitted entry"], "just after it has appended")?;
+    // The votes of a split election reach the page as soon as the scene waits for the new leader.
+    page.browser.run(
+        "const scene = Scene.current, { act, explain } = scene, followers = othersThan(leaderOf(present).id);
+         const split = () => followers.forEach((node) => noteVote({ node, term: 99, voted_for: node }));
+         scene.act = async (action, fields) => {
+             await act.call(scene, action, fields);
+             if (fields.rules?.length === 0) setTimeout(split);
+         };
+         window.captions = [];
+         scene.explain = (text, subject) => (captions.push(text), explain.call(scene, text, subject))",
+    )?;
+    page.play(&["Write, and cut off the leader"], "is not committed")?;
+    page.wait_for("captions.some((text) => text.includes('a split vote'))").map(drop)
+}
+
+#[test]
 fn deposed_leader_has_a_stale_value_and_does_not_return_it() -> Result<()> {
     let page = Playground::open()?;
     let buttons = ["9. Stale read", "Freeze and cut off the leader", "Unfreeze it, and read x"];
@@ -386,6 +405,64 @@ fn write_that_no_follower_receives_shows_its_command_and_its_outcome() -> Result
     page.wait_for("commandsOf(survivor).endsWith('x=1') && uncommitted() === 1")?;
     page.browser.run("return send('kill', { node: survivor })")?;
     page.wait_for(r"/write x=1 at node \d: connection closed/.test(textOf('requests'))").map(drop)
+}
+
+#[test]
+fn entry_after_a_repeated_write_shows_its_own_command() -> Result<()> {
+    let page = Playground::open()?;
+    page.press("Write")?;
+    page.wait_for("present.requests[0]?.has_succeeded && agreedLeader([1, 2, 3])")?;
+    // The first repeated write has been applied, so only the second gets an entry.
+    page.browser.run(
+        "const node = window.survivor = leaderOf(present).id;
+         send('freeze', { node });
+         for (const other of othersThan(node)) send('kill', { node: other });
+         for (const action of ['repeat', 'write', 'repeat', 'write']) send(action, { node, key: 'x' });
+         return send('thaw', { node })",
+    )?;
+    page.wait_for("commandsOf(survivor).endsWith('x=1 x=2 x=2 x=3') && uncommitted() === 3")
+        .map(drop)
+}
+
+#[test]
+fn double_click_on_kill_does_not_restart_and_a_restart_in_a_pause_keeps_the_log() -> Result<()> {
+    let page = Playground::open()?;
+    page.wait_for("equalLogs() === 3")?;
+    page.press("Pause")?;
+    page.point_at("node 3")?;
+    page.press("Kill")?;
+    let log = page.wait_for("present.is_paused && roles().includes('dead') && commandsOf(3)")?;
+    page.browser.run(
+        "byId('actions').firstChild.dispatchEvent(new MouseEvent('click', { detail: 2 }));
+         return lastAction",
+    )?;
+    ensure_response(&page.demo.act(r#"{"action": "restart", "node": 3}"#)?, 200, "")?;
+    page.wait_for("!roles().includes('dead')")?;
+    assert_eq!(page.browser.run("return commandsOf(3)")?, log);
+    Ok(())
+}
+
+#[test]
+fn click_on_the_message_of_a_write_does_not_select_an_empty_one() -> Result<()> {
+    let page = Playground::open()?;
+    page.press("Pause")?;
+    page.wait_for("byId('overlay').matches('.paused')")?;
+    // The second message is at the same place as the first, or so close that its target covers it.
+    for (entries, position) in [("[]", 0.5), ("[]", 0.45), ("[{ index: 5, term: 1 }]", 0.42)] {
+        let selected = page.browser.run(&format!(
+            "const message = (id, position, entries) =>
+                 ({{ id, position, fields: {{ kind: 'AppendEntries', from: 1, to: 2, term: 1, entries }} }});
+             const messages = [message(1, .5, [{{ index: 4, term: 1 }}]), message(2, {position}, {entries})];
+             drawOverlay({{ ...present, network: {{ ...present.network, messages }} }}, null);
+             const {{ x, y, width, height }} = document.querySelector('[data-target=\"message 1\"]').getBoundingClientRect();
+             const [clientX, clientY] = [x + width / 2, y + height / 2];
+             document.elementFromPoint(clientX, clientY)
+                 .dispatchEvent(new PointerEvent('pointerdown', {{ bubbles: true, clientX, clientY }}));
+             return selected"
+        ))?;
+        assert_eq!(selected, "message 1", "{entries} at {position}");
+    }
+    Ok(())
 }
 
 #[test]

@@ -192,6 +192,11 @@ impl Network {
         }
     }
 
+    /// Returns the index and the term of each of the latest entries that has this `command`.
+    pub(super) fn entries_with(&self, command: &str) -> impl Iterator<Item = (u64, u64)> {
+        self.commands.iter().filter(move |(_, known)| *known == command).map(|(entry, _)| *entry)
+    }
+
     /// Returns the command of an entry, which is empty if the entry is new.
     fn command_mut(&mut self, index: u64, term: u64) -> &mut String {
         if self.commands.len() > KEPT_COMMANDS {

@@ -143,12 +143,17 @@ impl Requests {
 
     /// Returns the command of the entry that the leader `node` has appended next. A leader appends
     /// writes in the order of their arrival, so that is the oldest one that still lacks an entry.
-    pub(super) fn take_command(&mut self, node: usize) -> Option<String> {
+    /// It appends none for a repeated write whose command `is_applied`.
+    pub(super) fn take_command(
+        &mut self,
+        node: usize,
+        is_applied: impl Fn(&str) -> bool,
+    ) -> Option<String> {
         self.attempts
             .iter_mut()
             .filter(|attempt| attempt.node == node)
             .filter(|attempt| matches!(attempt.progress, Progress::Waiting(_)))
-            .find_map(|attempt| attempt.command.take())
+            .find_map(|attempt| attempt.command.take_if(|command| !is_applied(command)))
     }
 
     /// Describes the attempts for the page. The result of one that is still waiting is `null`.

@@ -216,7 +216,11 @@ impl Stage {
             && term == new_term
         {
             for index in known + 1..=last {
-                let Some(command) = self.requests.take_command(node) else { break };
+                let is_applied = |command: &str| {
+                    let mut entries = self.network.entries_with(command);
+                    entries.any(|entry| entry.0 < index && has_applied(&state, entry))
+                };
+                let Some(command) = self.requests.take_command(node, is_applied) else { break };
                 self.network.note_unsent(index, term, &command);
             }
         }
@@ -304,6 +308,17 @@ impl Stage {
         self.ensure_exists(node)?;
         self.processes[node].as_mut().with_context(|| format!("node {} is dead", node + 1))
     }
+}
+
+/// Returns whether the node with this `state` has applied the entry with this index and term.
+fn has_applied(state: &Value, (index, term): (u64, u64)) -> bool {
+    // A state has only the terms of the latest entries.
+    let age = state["last"].as_u64().and_then(|last| last.checked_sub(index));
+    let stored = state["terms"]
+        .as_array()
+        .zip(age)
+        .and_then(|(terms, age)| terms.iter().nth_back(age as usize));
+    Some(index) <= state["applied"].as_u64() && stored.is_none_or(|it| *it == term)
 }
 
 /// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and

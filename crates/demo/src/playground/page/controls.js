@@ -125,7 +125,14 @@ function drawSelection(moment) {
     buttons.map(([label, ...action]) => makeButton(label, () => intervene(...action), { disabled }))));
 }
 
-function makeButton(label, onclick, attributes) {
+// The first click of a double click can put another button in its place, such as Restart after Kill.
+let lastClicked = null;
+function makeButton(label, act, attributes) {
+  const onclick = ({ detail: clicks }) => {
+    if (clicks > 1 && label !== lastClicked) return;
+    lastClicked = label;
+    act();
+  };
   return Object.assign(html("button", attributes, label), { onclick });
 }
 
@@ -261,7 +268,7 @@ function connectControls() {
   byId("travel").onchange = ({ target }) => send("travel", { percent: target.valueAsNumber });
   byId("choose").onchange = ({ target }) => select(target.value);
   // The overlay is redrawn between press and release, so it would never see a click.
-  byId("overlay").onpointerdown = ({ target }) => select(target.dataset.target);
+  byId("overlay").onpointerdown = (event) => select(targetOfClick(event));
 }
 
 let frameRequest = 0;

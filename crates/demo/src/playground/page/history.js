@@ -52,6 +52,8 @@ function noteVote({ node: voter, term, voted_for: candidate }) {
 // The demo relays the events of all nodes, so this feed has no stream.
 class RelayedFeed extends Feed {
   isDead = false;
+  // The last state of the node's previous process. Its log is still on disk.
+  earlierState = undefined;
   // A node that is paused or frozen sends nothing, but its last state still holds.
   get isFresh() { return Boolean(this.state) && !this.isDead; }
   onReport({ name, id, data }) {
@@ -81,7 +83,10 @@ function updateFeeds({ cluster, conditions, reports }) {
   }
   conditions.forEach((condition, place) => {
     const feed = feeds.get(place + 1), hasRestarted = feed?.isDead && condition !== "dead";
-    if (!feed || hasRestarted) feeds.set(place + 1, new RelayedFeed());
+    if (!feed || hasRestarted) {
+      const earlierState = feed?.state ?? feed?.earlierState;
+      feeds.set(place + 1, Object.assign(new RelayedFeed(), { earlierState }));
+    }
   });
   for (const report of reports) feeds.get(report.node).onReport(report);
   conditions.forEach((condition, place) => { feeds.get(place + 1).isDead = condition === "dead"; });
@@ -94,7 +99,7 @@ function nodesOf({ conditions, is_paused }) {
     // The browser's clock keeps running during a pause, but the timer must appear to stand still.
     const timer = absence ? 0 : (is_paused && present?.nodes[place]?.timer) || timerOf(feed);
     const now_us = (is_paused && present?.nodes[place]?.now_us) || (clock() - feed.offset) * 1000;
-    const { state, turns } = feed, sample = feed.isDead ? null : feed.loop;
+    const { state = feed.earlierState, turns } = feed, sample = feed.isDead ? null : feed.loop;
     return { id, name: String(id), votes: true, state, turns, sample, now_us, absence, timer };
   });
 }

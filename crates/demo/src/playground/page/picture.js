@@ -62,6 +62,12 @@ function drawMessage({ id, position, is_held, fields }, centres, selected) {
     drawTarget("circle", { r: 12 }, `message ${id}`, selected));
 }
 
+// Returns the target of a click. That of a message is larger than its dot, and may cover another dot.
+function targetOfClick({ target, clientX, clientY }) {
+  const dot = document.elementsFromPoint(clientX, clientY).find((shape) => shape.matches(".message .body"));
+  return (dot?.parentNode.querySelector(".target") ?? target).dataset.target;
+}
+
 // The client is in the middle of the ring, from where its line to a node crosses no other node.
 function drawClient({ requests, downloader }, centres, radius) {
   const middle = (axis) => centres.reduce((sum, centre) => sum + centre[axis], 0) / centres.length;
@@ -107,8 +113,8 @@ function drawOverlay(moment, selected) {
   const circles = centres.map(({ x, y }, place) =>
     drawTarget("circle", { cx: x, cy: y, r: radius + 9 }, `node ${place + 1}`, selected));
   const ballots = nodes.flatMap((node, place) => drawBallot(node, centres[place], radius));
-  // Heartbeats come first, so that they do not hide a message that was sent at the same time.
-  const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
+  // Heartbeats and empty messages come first, so that they do not hide one that was sent at the same time.
+  const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat") || fields.entries?.length === 0;
   const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
   fill(byId("overlay"), links, crosses, drawClient(moment, centres, radius), ballots, circles,
     messages.map((message) => drawMessage(message, centres, selected)));

@@ -227,7 +227,7 @@ async function overwriteEntry(scene) {
   await scene.appendAlone(old);
   await scene.setLinks("cut", old);
   await scene.act("rules", { rules: [] });
-  const leader = await scene.settle(othersThan(old));
+  const leader = await scene.elect(othersThan(old));
   await scene.ask(`Entry ${index} has term ${term} on node ${old}, where it is not committed, but `
     + `term ${termAt(stateNow(leader), index)} on the other nodes.`, "Heal the links");
   scene.explain(`Node ${leader} finds the last entry on which the two logs agree.`);
