@@ -13,7 +13,7 @@
 use kvstore_core::types::LogIndex;
 use kvstore_wire::entry::{MemberRecord, MemberRole};
 
-use super::{Decision, after_dials, wait_for_loading};
+use super::{Decision, LOADING_WAIT, after_dials, wait_for_loading};
 use crate::start::advice::Advice;
 use crate::start::local::Local;
 use crate::start::report::{Cluster, Report, newest_of};
@@ -98,8 +98,22 @@ fn decide_for_intact_store(local: &Local, cluster: &Cluster, survey: &Survey) ->
     } else if stranded_voters(cluster).iter().any(|voter| voter.id() == ours.id()) {
         Decision::Suspend("too many voters have outdated data directories to elect a leader")
     } else {
-        find_renewal(ours, survey).unwrap_or(Decision::Run)
+        let wait = || wait_for_witness(local, cluster, survey);
+        find_renewal(ours, survey).or_else(wait).unwrap_or(Decision::Run)
     }
+}
+
+/// Returns the decision to wait, if a starting member could help to elect a leader before a voter has
+/// loaded its data. That voter may be the only one that knows of a rollback, and would have to yield.
+fn wait_for_witness(local: &Local, cluster: &Cluster, survey: &Survey) -> Option<Decision> {
+    let ours = &local.report;
+    if ours.note.is_running || cluster.leader().is_some() || local.waited >= LOADING_WAIT {
+        return None;
+    }
+    let is_other_voter = |address: &str| {
+        ours.record_at(address).is_some_and(|it| it.role == MemberRole::Voter && it.id != ours.id())
+    };
+    wait_for_loading(local, survey, is_other_voter)
 }
 
 /// Decides whether a copy joins its cluster, resumes it, or waits.
@@ -137,7 +151,7 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
     }
     // A member that is loading may have a newer log, even if the older logs give it no vote. Do not
     // wait for a member that rejects surveys, because that may never end.
-    if let Some(wait) = wait_for_loading(local, survey) {
+    if let Some(wait) = wait_for_loading(local, survey, |_| true) {
         return wait;
     }
     if ours.is_only_voter()

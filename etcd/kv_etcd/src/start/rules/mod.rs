@@ -48,8 +48,9 @@
 //!    receives the leader's. If too many voters are copies to elect a leader, they wait until *all*
 //!    voters respond. The voter with the newest log then forms a successor with the same members.
 //!    The copy of an only voter simply runs, unless another member has a newer log.
-//! 8. **Every other node runs.** If it finds a different cluster at a member's address, it reports
-//!    the conflict and keeps serving, because the other cluster may be unrelated.
+//! 8. **Every other node runs.** Without a leader, it first waits up to 5 s for a voter that is
+//!    loading its data. If it finds a different cluster at a member's address, it reports the
+//!    conflict and keeps serving, because the other cluster may be unrelated.
 
 mod agreement;
 mod conflicts;
@@ -73,6 +74,10 @@ use crate::peer_port::{is_inconclusive, is_loading};
 
 /// How long it takes a running cluster to survey, at least once, a member that it has left out.
 const SURVEY_WAIT: Duration = Duration::from_millis(750);
+
+/// How long a start without a leader waits for a voter that is loading its data. There must be a
+/// limit, because a stuck disk would otherwise keep the majority down.
+const LOADING_WAIT: Duration = Duration::from_secs(5);
 
 /// What a member does next.
 pub(super) enum Decision {
@@ -208,16 +213,20 @@ fn if_conclusive(
             "a member may be running at {address}, and asking it failed: {error}"
         ));
     }
-    wait_for_loading(local, survey).unwrap_or_else(|| after_dials(local, decision))
+    wait_for_loading(local, survey, |_| true).unwrap_or_else(|| after_dials(local, decision))
 }
 
 /// Returns the decision to wait, if a member cannot report yet because it is loading its data. A
 /// member that was just heard from but gave no report counts as loading too, because members
-/// restart themselves.
-fn wait_for_loading(local: &Local, survey: &Survey) -> Option<Decision> {
-    let loading = survey.find_failure(is_loading).map(|(address, _)| address);
+/// restart themselves. Only an address that `matters` counts.
+fn wait_for_loading(
+    local: &Local,
+    survey: &Survey,
+    matters: impl Fn(&str) -> bool,
+) -> Option<Decision> {
+    let loading = survey.failures.iter().filter(|(_, why)| is_loading(why)).map(|(at, _)| at);
     let is_missing = |at: &&String| survey.reports.iter().all(|other| other.address != **at);
-    let address = loading.or_else(|| local.earlier.keys().find(is_missing))?;
+    let address = loading.chain(local.earlier.keys().filter(is_missing)).find(|at| matters(at))?;
     Some(Decision::Wait(format!("waiting until the member at {address} has loaded its data")))
 }
 

@@ -314,6 +314,24 @@ fn rolled_back_disk_becomes_a_copy_that_the_leader_renews() {
 }
 
 #[test]
+fn volumes_that_start_together_elect_no_leader_before_the_newest_has_loaded() {
+    let [mut m1, m2, m3] = three([4, 6, 9]);
+    m1.note.is_running = false;
+    let beside_loading = |id, ours: &Local, other: &Report| {
+        let mut survey = survey(&[other]);
+        survey.failures.push((address(id), Reject::new(RejectReason::Loading, "").into()));
+        name(decide(ours, &survey))
+    };
+    assert_eq!(beside_loading(3, &local(&m1), &m2), "wait");
+    assert_eq!(decision(&local(&m1), &[&m2, &having_seen(&m3, 1)]), "suspend");
+
+    assert_eq!(decision(&local(&m1), &[&m2]), "run", "a voter that is down delays nothing");
+    assert_eq!(beside_loading(4, &local(&m1), &m2), "run", "nor does a process that is no voter");
+    assert_eq!(beside_loading(3, &local(&m1), &leading(&m2)), "run");
+    assert_eq!(beside_loading(3, &Local { waited: LOADING_WAIT, ..local(&m1) }, &m2), "run");
+}
+
+#[test]
 fn copy_sets_its_data_aside_only_once_a_majority_has_its_renewal() {
     let [m1, m2, m3] = three([5; 3]);
     let (copy, leader) = (local(&copied(&m1)), leading(&renewing_m1(&m2)));
