@@ -300,7 +300,8 @@ fn transfers_in_quick_succession_are_separate_elections() -> Result<()> {
              if (place) steps[place].at_us = steps[place - 1].at_us + Math.min(gap, 5e5);
          });
          for (const feed of feeds.values()) feed.offset = 0;
-         return elections().filter(({ cause }) => cause === 'leadership transfer').map(({ rows, begin }) => ({
+         const transfers = elections().filter(({ cause }) => cause === 'leadership transfer');
+         return transfers.map(({ rows, begin }) => ({
              winners: rows.filter(({ what }) => what === 'elected').map(({ node }) => node),
              is_negative: rows.some(({ at }) => at < begin),
          }))",

@@ -337,7 +337,8 @@ fn process_that_cannot_be_ended_is_named_and_not_reported_as_ended() -> Result<(
 fn hidden_background_process_keeps_the_lock_and_a_hidden_daemon_does_not() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let script = format!(
-        r#"work() {{ {WITHOUT_DESCRIPTORS} "$@" $WORK; }}; work setsid -f 2>&-; read line; work sh -c '"$@" &' sh"#
+        r#"work() {{ {WITHOUT_DESCRIPTORS} "$@" $WORK; }}
+           work setsid -f 2>&-; read line; work sh -c '"$@" &' sh"#
     );
     let mut holder = without_right_to_signal(&cluster, "invisible", &script)?;
     let daemon = next_pid(&holder)?;

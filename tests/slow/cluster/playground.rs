@@ -225,7 +225,8 @@ fn caption_explains_a_split_vote_after_the_leader_is_cut_off() -> Result<()> {
     page.play(&["7. Uncommitted entry"], "just after it has appended")?;
     // The votes of a split election reach the page as soon as the scene waits for the new leader.
     page.browser.run(
-        "const scene = Scene.current, { act, explain } = scene, followers = othersThan(leaderOf(present).id);
+        "const scene = Scene.current, { act, explain } = scene;
+         const followers = othersThan(leaderOf(present).id);
          const split = () => followers.forEach((node) => noteVote({ node, term: 99, voted_for: node }));
          scene.act = async (action, fields) => {
              await act.call(scene, action, fields);
@@ -451,10 +452,12 @@ fn click_on_the_message_of_a_write_does_not_select_an_empty_one() -> Result<()> 
     for (entries, position) in [("[]", 0.5), ("[]", 0.45), ("[{ index: 5, term: 1 }]", 0.42)] {
         let selected = page.browser.run(&format!(
             "const message = (id, position, entries) =>
-                 ({{ id, position, fields: {{ kind: 'AppendEntries', from: 1, to: 2, term: 1, entries }} }});
-             const messages = [message(1, .5, [{{ index: 4, term: 1 }}]), message(2, {position}, {entries})];
+                 ({{ id, position, fields: {{ kind: 'AppendEntries', from: 1, to: 2, entries }} }});
+             const write = message(1, .5, [{{ index: 4, term: 1 }}]);
+             const messages = [write, message(2, {position}, {entries})];
              drawOverlay({{ ...present, network: {{ ...present.network, messages }} }}, null);
-             const {{ x, y, width, height }} = document.querySelector('[data-target=\"message 1\"]').getBoundingClientRect();
+             const shape = document.querySelector('[data-target=\"message 1\"]');
+             const {{ x, y, width, height }} = shape.getBoundingClientRect();
              const [clientX, clientY] = [x + width / 2, y + height / 2];
              document.elementFromPoint(clientX, clientY)
                  .dispatchEvent(new PointerEvent('pointerdown', {{ bubbles: true, clientX, clientY }}));
