@@ -1,8 +1,9 @@
 //! What a connection's handshake has proven about the other side, and whether that still holds.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use kvstore_core::types::account::{Account, Certified};
+use kvstore_core::types::account::{Account, Certified, certificate_id};
 use rustls::Connection;
 use rustls::pki_types::CertificateDer;
 
@@ -18,8 +19,8 @@ pub(super) struct PeerNames {
     /// The issuer and serial number of the peer's certificate, followed by those of the presented
     /// CAs.
     serials: Vec<(String, String)>,
-    /// When the peer's certificate expires, in seconds since 1970.
-    expires: i64,
+    /// When the peer's certificate is valid, in seconds since 1970.
+    validity: Range<i64>,
 }
 
 const MISSING: &str = "a client certificate is required: pass one, with its key";
@@ -38,12 +39,13 @@ impl Tls {
         }
         let peer = self.peer_names().ok_or(MISSING)?;
         self.recheck_client()?;
+        let (issuer, serial) = &peer.serials[0];
         let account = match &peer.common_name {
             Some(name) => Account::of_user(name),
-            None => Account::named(&format!("certificate/{}", peer.serials[0].1)),
+            None => Account::named(&format!("certificate/{serial}")),
         };
         let user = if verifier.policy.names_users { peer.common_name.clone() } else { None };
-        Ok(Certified { account, user })
+        Ok(Certified { account, user, id: Some(certificate_id(issuer, serial)) })
     }
 
     /// Like [`identify`](Self::identify), for a peer that claims to be a node. The revocations of the
@@ -77,11 +79,11 @@ impl Tls {
         Ok(())
     }
 
-    /// Returns when the peer's certificate expires, in seconds since 1970, with its common name and
+    /// Returns when the peer's certificate is valid, in seconds since 1970, with its common name and
     /// its serial number.
-    pub fn peer_expiry(&self) -> Option<(i64, &str, &str)> {
-        let PeerNames { common_name, serials, expires } = self.peer_names()?;
-        Some((*expires, common_name.as_deref().unwrap_or_default(), &serials[0].1))
+    pub fn peer_validity(&self) -> Option<(&Range<i64>, &str, &str)> {
+        let PeerNames { common_name, serials, validity } = self.peer_names()?;
+        Some((validity, common_name.as_deref().unwrap_or_default(), &serials[0].1))
     }
 
     /// Checks that no reload since the start of this connection has withdrawn the trust in its
@@ -151,10 +153,10 @@ impl Tls {
         let shown = self.peer_chain()?;
         let read = || {
             let chain = shown.iter().map(Certificate::read).collect::<Option<Vec<_>>>()?;
-            let Certificate { common_name, expires, .. } = chain.first()?;
+            let Certificate { common_name, begins, expires, .. } = chain.first()?;
             Some(PeerNames {
                 common_name: common_name.clone(),
-                expires: *expires,
+                validity: *begins..*expires,
                 serials: chain.into_iter().map(|one| (one.issuer_name, one.serial)).collect(),
             })
         };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use encoding_rs::UTF_8;
-use kvstore_core::types::account::Account;
+use kvstore_core::types::account::{Account, comparable_issuer as comparable};
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
@@ -12,12 +12,6 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use super::certificate::{Certificate, name_text, serial_text};
 
 const BEGIN: &str = "-----BEGIN X509 CRL";
-
-/// Returns the form in which the names of CAs are compared. It ignores case and spacing, because a
-/// CA need not spell its name alike in its certificates and its lists (RFC 5280, 7.1).
-fn comparable(name: &str) -> String {
-    name.to_lowercase().split_whitespace().collect()
-}
 
 /// A set of revoked certificates.
 #[derive(Debug, Default, PartialEq)]

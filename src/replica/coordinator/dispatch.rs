@@ -7,7 +7,7 @@
 
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
-use kvstore_protocol::client::users::AuthError;
+use kvstore_protocol::client::users::{AuthError, Revocation};
 use kvstore_protocol::client::{
     ExportStep, Operation, RenewalResult, RequestBody, RequestError, RequestResult, ResponseBody,
     UnresponsiveLeader,
@@ -62,6 +62,12 @@ impl Replica {
             if pending.needs_authentication && self.authorizer().authorize(&pending).is_err() {
                 return Err(self.not_leader());
             }
+            // An older leader would reject this option, and has no revocations.
+            pending
+                .request
+                .options
+                .certificate
+                .take_if(|_| self.cluster_version() < Revocation::VERSION);
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }
@@ -139,8 +145,11 @@ impl Replica {
     /// Checks the user's permissions when a request arrives. Returns `true` if the request must
     /// wait for a read index and then be checked again.
     fn needs_read_index_for_user(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
+        let (body, certificate) = (&pending.request.body, pending.request.options.certificate);
+        // An entry has its user but not its certificate, so that cannot be checked when it is applied.
+        let is_certified_write = certificate.is_some() && matches!(body, RequestBody::Write(_));
         Ok(self.authorizer().authorize_on_arrival(pending)?
-            || is_checked_only_by_leader(&pending.request.body)
+            || (is_checked_only_by_leader(body) || is_certified_write)
                 && !self.authentication.upkeep.is_leader_current(self.raft.term(), self.raft.log()))
     }
 

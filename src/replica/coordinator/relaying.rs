@@ -1,7 +1,7 @@
 //! Relays a client's request to the leader, and serves the requests that other members relay.
 
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::Account;
+use kvstore_protocol::client::users::Revocation;
 use kvstore_protocol::client::{RequestBody, RequestError, ResponseBody, UnresponsiveLeader};
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_wire::entry::Member;
@@ -22,9 +22,10 @@ impl Replica {
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
         let is_asked = pending.request.options.unresponsive_leader == Some(asking);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
-        // The leader cannot see the client's certificate, and this node may not know yet that it is
-        // revoked.
-        let may_vouch = pending.connection_account == Account::ANONYMOUS || self.has_caught_up();
+        // A node that has not caught up may be wrong to assume that nothing can be revoked yet.
+        let may_vouch = pending.request.options.certificate.is_none()
+            || self.cluster_version() >= Revocation::VERSION
+            || self.has_caught_up();
         (is_wanted && may_vouch && self.membership.members.is_linked(leader)).then_some(leader)
     }
 

@@ -102,6 +102,11 @@ impl Authorizer<'_> {
     /// Checks a request against the users that this node has applied.
     pub(crate) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
         let PendingRequest { author, request, .. } = pending;
+        // The client's own node may not know of the revocation yet. Once it does, it closes the
+        // connection, which ends the client's retries.
+        if request.options.certificate.is_some_and(|id| self.state.users().has_revoked(id)) {
+            return Err(busy("the certificate was revoked: request a new one"));
+        }
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
             let is_denied = pending.needs_authentication && self.is_open();

@@ -11,6 +11,7 @@ use kvstore_protocol::client::{Request, RequestBody};
 /// Replaces the claims in a request from another process that its sender is not entitled to make.
 /// `certified` is from the sender's certificate. The user [`ROOT`] may speak for any caller.
 pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Option<SocketAddr>) {
+    request.options.certificate = certified.id;
     let sender = certified.user.as_deref();
     // Clear a name that the sender may not claim, instead of rejecting the request. A rejection
     // would be wrong while authentication is off, and while it is on, the empty name is denied.
@@ -57,6 +58,7 @@ mod tests {
         Certified {
             account: user.map_or(Account::ANONYMOUS, Account::of_user),
             user: user.map(Into::into),
+            id: None,
         }
     }
 

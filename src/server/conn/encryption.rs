@@ -13,7 +13,9 @@ use kvstore_tls::{Credential, NOTICE_SECONDS, Revoked, Role, Tls, day, unix_now}
 /// between two weekly backups.
 const RECENT: Duration = Duration::from_hours(8 * 24);
 /// The most certificates of clients that are reported.
-const MAX_EXPIRING: usize = 8;
+const MAX_EXPIRING: usize = 64;
+/// A certificate that lasts for fewer seconds is renewed by a program, so its expiry is no news.
+const SHORT_LIFETIME: i64 = 2 * 24 * 60 * 60;
 
 /// The last use of a client's certificate that expires soon.
 #[derive(Clone, Debug)]
@@ -95,8 +97,9 @@ impl Encryption {
 
     /// Remembers the certificate of the client of `tls`, if it expires soon.
     pub(crate) fn note_client(&mut self, now: Instant, tls: &Tls) {
-        let Some((expires, name, serial)) = tls.peer_expiry() else { return };
-        if expires - unix_now() >= NOTICE_SECONDS {
+        let Some((validity, name, serial)) = tls.peer_validity() else { return };
+        let expires = validity.end;
+        if expires - unix_now() >= NOTICE_SECONDS || expires - validity.start < SHORT_LIFETIME {
             return;
         }
         self.expiring.insert(serial.into(), Expiring { name: name.into(), expires, used_at: now });

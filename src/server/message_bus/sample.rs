@@ -19,6 +19,10 @@ impl NetworkMetrics for MessageBus {
         self.links.unreachable_members(self.connections.now()).collect()
     }
 
+    fn expiring_clients(&self) -> Vec<(i64, String)> {
+        self.connections.encryption.expiring_clients(self.connections.now()).collect()
+    }
+
     /// Returns some of the earliest timers, and some sockets: first the connections to other nodes,
     /// then the clients with the most unsent output, and then those in the first slots.
     fn loop_state(&self) -> LoopState {

@@ -112,7 +112,7 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.gauge("certificate_expiry_timestamp_seconds", help, expires);
     let help = "When the certificate of a recent client expires, if that is within 30 days.";
     out.family("gauge", "client_certificate_expiry_timestamp_seconds", help);
-    for (expires, certificate) in node.encryption.expiring_clients(node.now) {
+    for (expires, certificate) in node.network.expiring_clients() {
         out.sample_of("certificate", certificate, expires);
     }
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");

@@ -9,7 +9,6 @@ use litemap::LiteMap;
 use super::turns::Turns;
 use super::{ElectionSteps, HandshakeCounts, LoopState, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
-use crate::server::conn::Encryption;
 
 /// The queries that the message bus responds to. The bus depends on this module, so using it
 /// through a trait avoids an import cycle.
@@ -20,6 +19,8 @@ pub(crate) trait NetworkMetrics: Transport {
     /// Returns the members that dial this node but do not respond at their addresses, each with
     /// that address.
     fn unreachable_members(&self) -> Vec<(NodeId, &str)>;
+    /// Returns the certificates of recent clients that expire soon, each after its time of expiry.
+    fn expiring_clients(&self) -> Vec<(i64, String)>;
     /// Returns a sample of the sockets and their timers.
     fn loop_state(&self) -> LoopState;
 }
@@ -30,7 +31,6 @@ pub(crate) struct NodeRef<'a> {
     pub(crate) network: &'a dyn NetworkMetrics,
     /// The message bus's latest clock reading. After a sync, it is later than the turn's start.
     pub(crate) now: Instant,
-    pub(crate) encryption: &'a Encryption,
     pub(crate) requests: &'a RequestCounts,
     pub(crate) handshakes: &'a HandshakeCounts,
     pub(crate) reached_limits: &'a LiteMap<String, u64>,
@@ -46,7 +46,7 @@ impl NodeRef<'_> {
         let mut status = self.replica.reports().status(self.now);
         status.resources.extend(self.network.resources());
         status.security = self.network.security();
-        status.revocation_file = self.encryption.revocation_file();
+        status.revocation_file = self.network.revocation_file();
         status.warnings.extend(self.network.warnings());
         if let Err(waiting_for) = &mut status.cluster {
             *waiting_for = self.network.waiting_for();

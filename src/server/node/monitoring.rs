@@ -136,7 +136,6 @@ fn view<'a>(replica: &'a Replica, bus: &'a MessageBus, turns: &'a Turns) -> Node
         replica,
         network: bus,
         now: bus.connections.now(),
-        encryption: &bus.connections.encryption,
         requests: &bus.clients.counts,
         handshakes: &bus.connections.handshake_counts,
         reached_limits: &bus.connections.reached_limits,

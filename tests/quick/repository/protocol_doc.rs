@@ -409,7 +409,7 @@ fn each_documented_limit_matches_the_code() {
         ("how far a birth time may be in the future", cluster_time(sessions.lifetime)),
         ("name of a user or role", format!("1 to {MAX_ADDRESS_BYTES} bytes")),
         ("new password", format!("{MAX_PASSWORD_BYTES} bytes")),
-        ("users and roles", grouped(MAX_USERS_AND_ROLES)),
+        ("users, roles and revoked certificates", grouped(MAX_USERS_AND_ROLES)),
         ("users, roles and grants, encoded", format!("{} bytes", grouped(MAX_USER_TABLE_BYTES))),
         ("members", grouped(MAX_MEMBERS)),
         ("member address", format!("{} bytes", grouped(MAX_ADDRESS_BYTES))),

@@ -124,7 +124,7 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
     kill(&mut cluster, 0)?;
     fs::remove_dir_all(cluster.data(0))?;
     fs::rename(cluster.data(0).with_extension("aside"), cluster.data(0))?;
-    cluster.start(0)?;
+    start_with_join(&mut cluster, 0)?;
     cluster.wait_until_whole()?;
     ensure!(
         cluster.client_of(0)?.with_consistency(Consistency::Stale).get("key")?.value

@@ -494,6 +494,8 @@ fn node_with_a_root_password_exits_if_its_open_cluster_has_users_but_no_root() -
 #[test]
 fn node_with_a_root_password_does_not_restart_once_authentication_is_turned_off() -> Result<()> {
     let mut cluster = closed(1)?;
+    kill(&mut cluster, 0)?;
+    cluster.start(0)?;
     change_users(&cluster, 0, UserChange::Disable)?;
     cluster.client()?.put("a", "1")?;
     kill(&mut cluster, 0)?;

@@ -122,23 +122,35 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     let ending = supervisor::run(&lock, claim, program, &events);
     // Release the lock explicitly. Dropping it would not wait for the release, and this process is
     // about to exit.
-    let (loss, released) = (lock.loss(), lock.release());
-    match (ending.map_err(Failure::Supervision)?, released) {
-        (Ending::Lost(why, ended), _) => Err(lost(why, ended)),
-        (Ending::Exited(_), Err(Error::LockLost)) => {
-            Err(lost(loss.unwrap_or(LockLoss::Removed).to_string(), Some(Ended::Already)))
+    let loss = lock.loss();
+    match ending {
+        Ok(Ending::Lost(why, ended)) => {
+            // The cluster is probably unreachable, so do not wait for a whole timeout.
+            let (finished, released) = mpsc::channel();
+            thread::spawn(move || finished.send(lock.release()));
+            _ = released.recv_timeout(schedule::grace(claim.ttl));
+            Err(lost(why, ended))
         }
-        (Ending::Exited(status), released) => {
-            if let Err(error) = released {
+        Ok(Ending::Exited(status)) => match lock.release() {
+            Ok(_) => Ok(exit_as(status)),
+            Err(Error::LockLost) => {
+                Err(lost(loss.unwrap_or(LockLoss::Removed).to_string(), Some(Ended::Already)))
+            }
+            Err(error) => {
                 let error = with_hint(&error);
                 print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+                Ok(exit_as(status))
             }
-            Ok(exit_as(status))
-        }
-        (Ending::Interrupted, _) => {
+        },
+        Ok(Ending::Interrupted) => {
+            _ = lock.release();
             // A script that has called this process is in its group, and may have missed the signal.
             _ = kill_current_process_group(Signal::INT);
             pid_one::terminate(Signal::INT.as_raw())
+        }
+        Err(error) => {
+            _ = lock.release();
+            Err(Failure::Supervision(error))
         }
     }
 }

@@ -96,6 +96,21 @@ pub struct Certified {
     /// The certificate's common name, if the listener takes that as the client's user. It is never
     /// empty.
     pub user: Option<Arc<str>>,
+    /// The certificate's [id](certificate_id), or `None` without a certificate.
+    pub id: Option<u64>,
+}
+
+/// Returns the form in which the names of CAs are compared. It ignores case and spacing, because a
+/// CA need not spell its name alike in its certificates and its lists (RFC 5280, 7.1).
+#[must_use]
+pub fn comparable_issuer(name: &str) -> String {
+    name.to_lowercase().split_whitespace().collect()
+}
+
+/// Returns a short name for the certificate to which `issuer` has given the number `serial`.
+#[must_use]
+pub fn certificate_id(issuer: &str, serial: &str) -> u64 {
+    super::fnv1a(format!("{serial} {}", comparable_issuer(issuer)).as_bytes())
 }
 
 impl Certified {

@@ -188,6 +188,7 @@ impl RequestBody {
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
             // The leader serves it, so that a gateway has the list before its node has caught up.
             R::Users(UserQuery::Revocations) => (Leader, Read, &[], Status),
+            R::Users(UserQuery::AppliedRevocations) => (Any, Now, &[Unjoined], Status),
             R::Users(query) => (Any, Read, &[], Users(query)),
         };
         Properties { route, timing, flags, subject }

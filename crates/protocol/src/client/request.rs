@@ -51,6 +51,9 @@ pub struct RequestOptions {
     /// The IPv6 or mapped IPv4 address of the caller for which a gateway sends the request. It only
     /// decides under which address [`top`](super::load) shows the request's work.
     pub caller_address: Option<[u8; 16]>,
+    /// The [id](kvstore_core::types::account::certificate_id) of the client's certificate. The node
+    /// that has the connection sets it, because only the leader is sure to know all revocations.
+    pub certificate: Option<u64>,
 }
 
 /// A leader that a client has found to be unresponsive.
@@ -321,7 +324,7 @@ layout! {
 }
 layout! {
     sized struct RequestOptions {
-        ; unresponsive_leader, requester, max_result_bytes, local_after, caller_address
+        ; unresponsive_leader, requester, max_result_bytes, local_after, caller_address, certificate
     }
 }
 layout! { struct UnresponsiveLeader { id, term, relay } }

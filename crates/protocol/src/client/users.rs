@@ -161,6 +161,9 @@ pub struct Revocation {
 }
 
 impl Revocation {
+    /// The first cluster version that has revocations.
+    pub const VERSION: u32 = 7;
+
     /// Returns whether `other` is for the same certificate.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
@@ -251,6 +254,8 @@ pub enum UserQuery {
     GrantsOf(String),
     /// Lists the revoked certificates. This needs no user, because a gateway may have none.
     Revocations,
+    /// Like `Revocations`, but from the state of any node, so it needs no leader.
+    AppliedRevocations,
 }
 
 layout! {
@@ -262,6 +267,7 @@ layout! {
         5 => RolesOf(user),
         6 => GrantsOf(role),
         7 => Revocations,
+        8 => AppliedRevocations,
     }
 }
 

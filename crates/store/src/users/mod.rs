@@ -75,6 +75,11 @@ impl Users {
         &self.table.content.revocations
     }
 
+    /// Returns whether the certificate with the id `certificate` is revoked.
+    pub fn has_revoked(&self, certificate: u64) -> bool {
+        self.table.revoked.contains(&certificate)
+    }
+
     /// Returns a hash that changes with the table, and so with the revoked certificates.
     pub fn table_digest(&self) -> u64 {
         self.table.digest
@@ -139,7 +144,9 @@ impl Users {
             UserQuery::GrantsOf(role) => {
                 UserReport::Grants(roles.get(role).ok_or(AuthError::RoleNotFound)?.grants.clone())
             }
-            UserQuery::Revocations => UserReport::Revocations(revocations.clone()),
+            UserQuery::Revocations | UserQuery::AppliedRevocations => {
+                UserReport::Revocations(revocations.clone())
+            }
         })
     }
 

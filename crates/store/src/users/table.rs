@@ -4,9 +4,10 @@
 //! updated in place, and no cache can differ between a node that has applied the log and one that
 //! has loaded a snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kvstore_core::types::account::certificate_id;
 use kvstore_protocol::client::users::{
     Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Revocation, Secret,
     UserChange, is_valid_name,
@@ -130,6 +131,8 @@ pub(crate) struct Table {
     pub(crate) bytes: usize,
     pub(crate) digest: u64,
     pub(super) roles_by_user: RolesByUser,
+    /// The ids of the revoked certificates.
+    pub(super) revoked: BTreeSet<u64>,
 }
 
 impl Table {
@@ -142,7 +145,9 @@ impl Table {
             let roles = user.roles.iter().filter_map(|role| content.roles.get(role).cloned());
             (name.clone(), (!user.has_role(ROOT)).then(|| roles.collect()))
         }));
-        Self { content, bytes: encoded.len(), roles_by_user, digest: Self::hash(&encoded) }
+        let revoked =
+            content.revocations.iter().map(|it| certificate_id(&it.issuer, &it.serial)).collect();
+        Self { content, bytes: encoded.len(), roles_by_user, revoked, digest: Self::hash(&encoded) }
     }
 
     /// Returns the digest of an encoded content.

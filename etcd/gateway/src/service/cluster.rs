@@ -69,9 +69,10 @@ impl NodeRequest {
             Self::Limited(..) | Self::Other(RequestBody::Export(_)) => Route::Reader,
             // `Cluster::reader` learns the cluster's id from this request. The main `Driver` sends
             // nothing before that, and then uses the same cluster.
-            Self::Other(RequestBody::Status | RequestBody::Users(UserQuery::Revocations)) => {
-                Route::Reader
-            }
+            Self::Other(
+                RequestBody::Status
+                | RequestBody::Users(UserQuery::Revocations | UserQuery::AppliedRevocations),
+            ) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
@@ -109,7 +110,7 @@ const AVAILABILITY: usize = 0;
 /// other probe is stuck.
 const WARNINGS: usize = 1;
 /// The index of the probe for revoked certificates. The probe for availability, and with it every
-/// call, waits until this one has finished once.
+/// call, waits until this one has had a response.
 const REVOCATIONS: usize = 2;
 
 /// One loop's access to the cluster, through two `Driver`s: non-blocking clients, each with its own
@@ -160,6 +161,10 @@ impl Cluster {
         driver.dispatcher.discard_unknown_writes();
         let probe_at = if is_first { Instant::ZERO } else { Instant::MAX };
         let listen_tls = config.listen_tls.clone().filter(|tls| !tls.cas().is_empty());
+        if is_first && let Some(text) = listen_tls.as_ref().and_then(Credential::revocation_warning)
+        {
+            log::warn!("the port for etcd's API: {text}");
+        }
         let [status_at, revocations_at] =
             if listen_tls.is_some() { [Instant::MAX, probe_at] } else { [probe_at, Instant::MAX] };
         Self {
@@ -413,7 +418,9 @@ impl Cluster {
         match self.probes {
             [Probe::Running(probe), _, _] if probe.id == id => self.on_probed(now, probe, result),
             [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
-            [_, _, Probe::Running(probe)] if probe.id == id => self.on_revocations(now, result),
+            [_, _, Probe::Running(probe)] if probe.id == id => {
+                self.on_revocations(now, probe, result)
+            }
             _ => return false,
         }
         if let Ok(Completion { value: ResponseBody::Members(list), .. }) = result {
@@ -424,7 +431,7 @@ impl Cluster {
     }
 
     /// Passes the revoked certificates to the listener. After a failure, the last ones stay in force.
-    fn on_revocations(&mut self, now: Instant, result: &CallResult) {
+    fn on_revocations(&mut self, now: Instant, probe: Started, result: &CallResult) {
         if let Ok(Completion { value: ResponseBody::Users(UserReport::Revocations(list)), .. }) =
             result
             && let Some(tls) = &self.listen_tls
@@ -432,13 +439,19 @@ impl Cluster {
             tls.set_revoked_clients(Revoked::of(list.iter().map(|it| (&*it.issuer, &*it.serial))));
         }
         // During an outage, keep a request waiting, so that the list arrives with the first leader.
-        let is_outage = result.as_ref().is_err_and(Error::is_transient);
-        let pause = if is_outage { FIRST_PROBE_PAUSE } else { REVOCATIONS_PAUSE };
-        self.probes[REVOCATIONS] =
-            Probe::Due(now + pause, RequestBody::Users(UserQuery::Revocations));
+        let outage = result.as_ref().err().filter(|error| error.is_transient());
+        let is_current = outage.is_none() && probe.is_for_leader;
+        let pause = if is_current { REVOCATIONS_PAUSE } else { FIRST_PROBE_PAUSE };
+        let mut query = UserQuery::Revocations;
         if let Probe::Due(at @ Instant::MAX, _) = &mut self.probes[AVAILABILITY] {
-            *at = now;
+            match outage {
+                None => *at = now,
+                // A node without a leader still serves stale reads, so ask it for its list.
+                Some(_) if probe.is_for_leader => query = UserQuery::AppliedRevocations,
+                Some(error) => self.on_probe_failed(now, error),
+            }
         }
+        self.probes[REVOCATIONS] = Probe::Due(now + pause, RequestBody::Users(query));
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.

@@ -202,6 +202,26 @@ fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
 }
 
 #[test]
+fn leader_refuses_a_revoked_certificate_that_the_node_of_its_client_has_accepted() {
+    use kvstore_core::types::account::certificate_id;
+    use kvstore_protocol::client::users::Revocation;
+
+    let mut world = closed();
+    let revocation = Revocation { issuer: "CN=CA".into(), serial: "a1".into(), name: APP.into() };
+    commit(&mut world, changing(UserChange::RevokeCertificate(revocation)));
+    for (id, serial, is_revoked) in [(1, "a1", true), (3, "a2", false)] {
+        let write = new_write(&mut world, changing(UserChange::Enable));
+        for (id, body) in [(id, write), (id + 1, RequestBody::History)] {
+            let mut call = with_token(ROOT, body);
+            call.options.certificate = Some(certificate_id("CN=CA", serial));
+            world.ask(0, id, call);
+            world.pass(50);
+            assert_eq!(is_busy(&body_of(&mut world, id).unwrap()), is_revoked, "{id}");
+        }
+    }
+}
+
+#[test]
 fn follower_that_applies_the_switch_but_not_yet_the_login_accepts_the_token_of_a_stale_read() {
     let mut world = closed();
     commit(&mut world, changing(UserChange::Disable));

@@ -102,6 +102,7 @@ fn request_with_every_option() {
         max_result_bytes: Some(258),
         local_after: Some(LogIndex(9)),
         caller_address: None,
+        certificate: None,
     };
     let body = RequestBody::Get { key: Bytes::from_static(b"a"), stale: true };
     assert_bytes(

@@ -116,6 +116,7 @@ fn request_with_an_unknown_option_is_unsupported() {
         requester: Requester::user(Proof::Missing),
         local_after: Some(LogIndex(1)),
         caller_address: Some([1; 16]),
+        certificate: Some(1),
         ..RequestOptions::default()
     };
     let path = [to_bytes(&options)];

@@ -549,6 +549,7 @@ fn request_options() -> impl Strategy<Value = RequestOptions> {
             max_result_bytes,
             local_after: after.map(LogIndex),
             caller_address: max_result_bytes.map(|bytes| [bytes as u8; 16]),
+            certificate: after,
         },
     )
 }

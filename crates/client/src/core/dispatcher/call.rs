@@ -45,7 +45,16 @@ impl Call {
     /// Returns whether this is the first step of an export, which is the only one that any node can
     /// serve.
     pub(super) fn begins_export(&self) -> bool {
-        matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
+        matches!(self.export_step(), Some(ExportStep::Begin | ExportStep::BeginLocal))
+    }
+
+    fn export_step(&self) -> Option<&ExportStep> {
+        match self {
+            Call::Other(RequestBody::Export(step) | RequestBody::ExportAs { step, .. }) => {
+                Some(step)
+            }
+            _ => None,
+        }
     }
 
     /// Returns whether this is a linearizable read of a single key, which is cheap to repeat.
@@ -61,7 +70,7 @@ impl Call {
     /// Returns the node that holds the export which this call continues, or `None` for other calls.
     /// No other node can serve the call.
     fn only_node(&self) -> Option<NodeId> {
-        if let Call::Other(RequestBody::Export(step)) = self { step.node() } else { None }
+        self.export_step()?.node()
     }
 
     /// Returns the size of the request's keys and values, in bytes.
@@ -343,9 +352,12 @@ impl Pending {
             // Do not try other nodes while one is taking a snapshot. That can take any amount of
             // time, and another node would only start a second one. No other node can continue an
             // export.
-            (_, Call::Other(RequestBody::Snapshot | RequestBody::Export(_))) => {
-                self.deadline.since(self.began)
-            }
+            (
+                _,
+                Call::Other(
+                    RequestBody::Snapshot | RequestBody::Export(_) | RequestBody::ExportAs { .. },
+                ),
+            ) => self.deadline.since(self.began),
             // Do not hedge a login that a proxy makes for a caller. It may wait behind many other
             // logins, so a delay does not mean that the leader has failed. The proxy checks the
             // leader with separate probes.

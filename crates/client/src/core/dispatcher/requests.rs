@@ -298,6 +298,7 @@ impl Dispatcher {
             caller_address: pending.caller_address,
             max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
             local_after: self.local_after.filter(|_| body.can_be_local()),
+            certificate: None,
         };
         let request = Request { id, time_left_ms, options, body };
         let unblocked = if self.skips_windows {

@@ -185,10 +185,8 @@ fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -
     let files = Files::new();
     let cluster = setup::bootstrapped(1)?;
     // Half of the connections may be ones that the listener has not accepted.
-    let options = files
-        .options("--cert-file @sec1.crt --key-file @sec1.key --insecure --limit connections=8");
-    let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
-    gateway.wait_for_log("run `etcdctl auth enable`, or add --trusted-ca-file")?;
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key --limit connections=8");
+    let gateway = Gateway::start_with(&cluster, &words(&options))?;
     let mut clients = Vec::new();
     for _ in 0..6 {
         clients.push(files.client(&gateway, None)?);
