@@ -3,6 +3,7 @@
 //! A client cannot know whether the nodes are `kvstore` or `kv_etcd`, so advice about a node's flag
 //! names its program.
 
+use kvstore_client::unstable::{DELETE_ALL_ADVICE, GRANT_ADVICE};
 use kvstore_client::{AuthError, Error, StoreError};
 use kvstore_protocol::client::{ADDRESS_ADVICE, FORCE_ADVICE, NAMED_SESSIONS_ADVICE};
 
@@ -38,6 +39,12 @@ fn hint(error: &Error) -> &'static str {
             " (--address HOST:PORT)"
         }
         Error::Rejected { message, .. } if message.contains(NAMED_SESSIONS_ADVICE) => SESSIONS_HINT,
+        Error::Rejected { message, .. } if message.ends_with(DELETE_ALL_ADVICE) => {
+            " (`delete --all`)"
+        }
+        Error::Rejected { message, .. } if message.ends_with(GRANT_ADVICE) => {
+            " (`role add`, `role grant --prefix`, `user grant`)"
+        }
         Error::DifferentClusters { .. } => " (see `kv_client status`)",
         Error::MembersMoved => {
             ": check `member list`, and repeat the command if you still want this change"

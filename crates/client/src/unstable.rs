@@ -11,6 +11,11 @@ pub use crate::shared::LocalNode;
 pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};
 use crate::{AsyncClient, AsyncMirror, Error};
 
+/// The end of the rejection of a delete by an empty prefix. A program adds its own name for that call.
+pub const DELETE_ALL_ADVICE: &str = "Deleting all keys is a call of its own";
+/// The end of the rejection of a new user's prefix. A program adds its own names for those calls.
+pub const GRANT_ADVICE: &str = "grant the prefix to a role";
+
 /// Returns `options` for a client of `node`, which runs in this process.
 #[must_use]
 pub fn with_local_node(options: crate::Options, node: LocalNode) -> crate::Options {

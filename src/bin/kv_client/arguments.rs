@@ -451,7 +451,7 @@ mod tests {
             ("lock|job|--ttll|1s|--|true", false),
             ("lock|-h|--|true", false),
             ("elect|e|--node-a|--|true", false),
-            ("elect|p|v|--wait|1s|--|true", false),
+            ("elect|p|v|--wiat|1s|--|true", false),
         ] {
             let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
             assert_eq!(error.contains("put `--`"), is_advised, "{line}: {error}");

@@ -129,7 +129,9 @@ fn create_node(
     check_lone_node(config, &replica)?;
     let joins = config.bootstrap.join;
     if let Some(advice) = config.join_advice.filter(|_| !joins && config.peers.is_empty()) {
-        if replica.configuration().is_some_and(|latest| latest.records().len() > 1) {
+        // A node that is only invited is no member yet.
+        let records = replica.configuration().into_iter().flat_map(|latest| latest.records());
+        if records.filter(|record| record.directory.is_some()).count() > 1 {
             let node = replica.reports().names().label(node);
             return Err(StartError::Grown(replica::second_cluster_risk(&node, advice)));
         }

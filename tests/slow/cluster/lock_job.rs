@@ -450,7 +450,8 @@ fn ctrl_c_ends_the_script_that_has_called_kv_client() -> Result<()> {
 fn sigint_for_kv_client_alone_does_not_reach_its_parent() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let mut shell = Shell::start(&cluster)?;
-    let job = r"kill -INT \$(ps -o ppid= -p \$PPID); sleep 100";
+    // If dash gets SIGINT just before it forks, it dies only after that child has exited.
+    let job = r"kill -INT \$(ps -o ppid= -p \$PPID); while sleep 0.1; do :; done";
     let script = format!(r#"trap "exit 9" INT; $LOCK sh -c "{job}" </dev/null; exit 7"#);
     shell.enter(&format!("sh -c '{script}'; echo status=$?\n"), "status=7")
 }

@@ -343,7 +343,7 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
         kill(&mut cluster, 0)?;
         let old = cluster.directory().join("old");
         copy(&cluster.data(0), &old)?;
-        cluster.start(0)?;
+        start_with_join(&mut cluster, 0)?;
         cluster.start(2)?;
         for words in ["member promote 2 --wait", "member add 3 --wait", "put key real"] {
             succeed(&cluster, words)?;
@@ -354,13 +354,13 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
         exchange(&cluster, 0, &old)?;
         // The copy overtakes the original in term, boot number and log length.
         for _ in 0..3 {
-            cluster.start(0)?;
+            start_with_join(&mut cluster, 0)?;
             for _ in 0..8 {
                 succeed(&cluster, "put key lost")?;
             }
             kill(&mut cluster, 0)?;
         }
-        cluster.start(0)?;
+        start_with_join(&mut cluster, 0)?;
         succeed(&cluster, if removes { "member remove 2 --wait" } else { "put key lost" })?;
 
         let since = Instant::now();

@@ -352,6 +352,7 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
 fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew() -> Result<()> {
     let later = later("+2y");
     let mut this = Secured::bootstrapped()?;
+    issue(this.files(), "root --days 365")?;
     for node in 0..3 {
         this.cluster.signal(node, Signal::TERM)?;
         this.cluster.wait_for_exit(node)?;

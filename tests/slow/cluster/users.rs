@@ -496,7 +496,7 @@ fn node_with_a_root_password_does_not_restart_once_authentication_is_turned_off(
     let mut cluster = closed(1)?;
     kill(&mut cluster, 0)?;
     cluster.start(0)?;
-    change_users(&cluster, 0, UserChange::Disable)?;
+    client_as(&cluster, ROOT, ROOT_PASSWORD)?.disable_auth()?;
     cluster.client()?.put("a", "1")?;
     kill(&mut cluster, 0)?;
     check_exit_for_the_root_password(&cluster)?;

@@ -4,6 +4,7 @@ use kvstore_protocol::client::{KeyRange, Op, Operation, Outcome, ResponseBody, T
 
 use super::AsyncClient;
 use crate::core::{Error, Pager, Rejection, Reply, Result};
+use crate::unstable::DELETE_ALL_ADVICE;
 
 /// Transactions.
 impl AsyncClient {
@@ -39,7 +40,7 @@ impl AsyncClient {
     pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
         txn.check_limits().map_err(Error::Store)?;
         if deletes_everything(&txn) {
-            let message = "the prefix is empty: give one. Deleting all keys is a call of its own";
+            let message = format!("the prefix is empty: give one. {DELETE_ALL_ADVICE}");
             return Err(Rejection::Invalid.error(message));
         }
         self.run_txn(txn).await

@@ -12,6 +12,7 @@ use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
 use crate::driver::check::check_key;
 use crate::driver::system_random;
+use crate::unstable::GRANT_ADVICE;
 
 /// Users and roles.
 ///
@@ -55,7 +56,7 @@ impl AsyncClient {
             let (wider, closed) = (format!("{text}0/"), format!("{text}/"));
             return Err(Rejection::Invalid.error(format!(
                 "the prefix {text:?} also covers keys such as {wider:?}: give {closed:?}. If you mean \
-                 all of them, add the user without a prefix, and make a role grant"
+                 all of them, add the user without a prefix, and {GRANT_ADVICE}"
             )));
         }
         let keys = KeyRange::prefix(prefix);

@@ -367,7 +367,7 @@ pub(crate) enum ClientCommand {
         force: bool,
         /// Save the memory of a node that has lost its data directory, and is the only endpoint.
         /// Needs no leader, so the file may lack acknowledged writes. With authentication, needs
-        /// the certificate of root
+        /// a password or a certificate of a user with the role root
         #[arg(long)]
         last_copy: bool,
     },

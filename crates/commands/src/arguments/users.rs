@@ -154,7 +154,7 @@ pub(crate) enum AuthCommand {
     },
     /// Turn authentication off, and keep the users and roles
     ///
-    /// Refuses while a node has a root password, because that node would not start again.
+    /// Refuses while the leader knows of a node with a root password, because that node would not start again.
     Disable,
     /// Print whether authentication is on
     Status,

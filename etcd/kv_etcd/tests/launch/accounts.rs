@@ -451,8 +451,7 @@ fn member_is_private_to_clients_at_its_default_address_and_to_peers_at_any() -> 
 #[test]
 fn other_account_is_served_only_while_authentication_is_on() -> Result<()> {
     let machine = Machine::new(&["kv_etcd", "kv_client"])?;
-    let _member =
-        machine.start(OWNER, "./kv_etcd --root-password=secret --bcrypt-cost=4", READY)?;
+    let member = machine.start(OWNER, "./kv_etcd --root-password=secret --bcrypt-cost=4", READY)?;
     let anonymous = machine.curl(OTHER, 2379, PUT)?;
     assert!(anonymous.contains("user name is empty"), "{anonymous}");
     assert_ok(machine.curl(OTHER, 2379, "/v3/cluster/member/list -d {}"));
@@ -462,6 +461,9 @@ fn other_account_is_served_only_while_authentication_is_on() -> Result<()> {
     let token = format!("-H Authorization:{}", login["token"].as_str().context("no token")?);
     assert_ok(machine.curl(OTHER, 2379, &format!("{PUT} {token}")));
 
+    // Authentication cannot be turned off while the member has a root password.
+    drop(member);
+    let _member = machine.start(OWNER, "./kv_etcd", READY)?;
     let watch = format!(r#"/v3/watch -d {{"create_request":{{"key":"YQ=="}}}} {token}"#);
     let mut json = machine.start(OTHER, &curl(2379, &watch), "created")?;
     let native = machine.spawn(OTHER, "./kv_client --user root:secret watch a")?;

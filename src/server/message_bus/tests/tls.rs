@@ -638,6 +638,14 @@ fn identified_by_a_handshake_step(world: &mut World) -> (TlsClient, ClientConnec
     (client, name)
 }
 
+/// Asserts that `inbound` is the request of that client, to which the bus has added its certificate.
+#[track_caller]
+fn assert_certified_request(inbound: Option<Inbound>, name: ClientConnection) {
+    let Some(Inbound::Request(from, mut read)) = inbound else { panic!("{inbound:?}") };
+    assert!(read.options.certificate.take().is_some());
+    assert_eq!((from, read), (name, request(7)));
+}
+
 #[test]
 fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
     let mut world = secured().bootstrap(1);
@@ -649,7 +657,7 @@ fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
     bus.read_next_peer(now);
     assert_eq!(bus.next_inbound(), None);
     bus.read_next_client(now);
-    assert_eq!(bus.next_inbound(), Some(Inbound::Request(name, request(7))));
+    assert_certified_request(bus.next_inbound(), name);
 }
 
 #[test]
@@ -668,5 +676,5 @@ fn request_behind_a_waiting_hello_is_read_after_the_greeting_without_a_new_event
     let replica = first_sync::unsynced_replica(&directory, now);
     bus.greet_clients(|| replica.server_hello(now));
     bus.read_next_client(now);
-    assert_eq!(bus.next_inbound(), Some(Inbound::Request(name, request(7))));
+    assert_certified_request(bus.next_inbound(), name);
 }

@@ -131,7 +131,10 @@ impl Format for Request {
 }
 
 fn has_optional_fields(write: &Write) -> bool {
-    matches!(write.operation, Operation::GrantLease { .. } | Operation::Add { .. })
+    matches!(
+        write.operation,
+        Operation::GrantLease { .. } | Operation::RevokeLease { .. } | Operation::Add { .. }
+    )
 }
 
 impl Format for Command {
@@ -195,14 +198,14 @@ impl Format for PeerMessage {
 
     fn has_longer_encodings(&self) -> bool {
         match self {
-            Self::RelayRequest(_) => true,
+            Self::RelayRequest(_) | Self::PeerStatus(_) => true,
             Self::RelayResponse(relayed) => relayed.response.has_longer_encodings(),
             _ => false,
         }
     }
 
     fn ends_with_optional_fields(&self) -> bool {
-        let Self::RelayRequest(relayed) = self else { return false };
+        let Self::RelayRequest(relayed) = self else { return matches!(self, Self::PeerStatus(_)) };
         relayed.request.as_ref().is_ok_and(Request::ends_with_optional_fields)
     }
 }

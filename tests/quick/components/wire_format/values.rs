@@ -329,67 +329,67 @@ fn raft_message() -> impl Strategy<Value = Message> {
 
 pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
     prop_oneof![
-            17 => raft_message().prop_map(PeerMessage::Raft),
-            1 => (any::<u64>(), configuration()).prop_map(|(index, configuration)| {
-                PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })
+        17 => raft_message().prop_map(PeerMessage::Raft),
+        1 => (any::<u64>(), configuration()).prop_map(|(index, configuration)| {
+            PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })
+        }),
+        1 => configuration().prop_map(PeerMessage::Introduction),
+        1 => Just(PeerMessage::ManualTransfer),
+        1 => (vec(any::<[u64; 3]>(), 0..9), any::<(u64, bool)>()).prop_map(|(starts, (committed, has_leader))| {
+            let mut lineage = Lineage::default();
+            for [index, term, nonce] in starts {
+                lineage.push(TermStart { index: LogIndex(index), term: Term(term), nonce });
+            }
+            PeerMessage::LineageReport(LineageReport { lineage, committed: LogIndex(committed), has_leader })
+        }),
+        1 => (any::<(bool, u64)>(), vec(any::<u8>(), 0..9), vec((member(), any::<u64>()), 0..4))
+            .prop_map(|((is_echo, sent_at), padding, delays)| {
+                let padding = padding.into();
+                PeerMessage::LinkProbe(LinkProbe { is_echo, sent_at, padding, delays })
             }),
-            1 => configuration().prop_map(PeerMessage::Introduction),
-            1 => Just(PeerMessage::ManualTransfer),
-            1 => (vec(any::<[u64; 3]>(), 0..9), any::<(u64, bool)>()).prop_map(|(starts, (committed, has_leader))| {
-                let mut lineage = Lineage::default();
-                for [index, term, nonce] in starts {
-                    lineage.push(TermStart { index: LogIndex(index), term: Term(term), nonce });
-                }
-                PeerMessage::LineageReport(LineageReport { lineage, committed: LogIndex(committed), has_leader })
+        2 => one_of(users::commands()).prop_map(PeerMessage::Users),
+        2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
+        2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
+            PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
+        }),
+        1 => (
+            vec((any::<u64>().prop_map(LogIndex), any::<u64>()), 2..9),
+            any::<bool>(),
+            any::<Option<u64>>(),
+        )
+            .prop_map(|(mut latest, is_urgent, at)| {
+                PeerMessage::DigestReport(DigestReport {
+                    echoed: latest.split_off(2),
+                    latest,
+                    is_urgent,
+                    quarantined_at: at.map(LogIndex),
+                })
             }),
-            1 => (any::<(bool, u64)>(), vec(any::<u8>(), 0..9), vec((member(), any::<u64>()), 0..4))
-                .prop_map(|((is_echo, sent_at), padding, delays)| {
-                    let padding = padding.into();
-                    PeerMessage::LinkProbe(LinkProbe { is_echo, sent_at, padding, delays })
-                }),
-            2 => one_of(users::commands()).prop_map(PeerMessage::Users),
-            2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
-            2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
-                PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
-            }),
-            1 => (
-                vec((any::<u64>().prop_map(LogIndex), any::<u64>()), 2..9),
-                any::<bool>(),
-                any::<Option<u64>>(),
-            )
-                .prop_map(|(mut latest, is_urgent, at)| {
-                    PeerMessage::DigestReport(DigestReport {
-                        echoed: latest.split_off(2),
-                        latest,
-                        is_urgent,
-                        quarantined_at: at.map(LogIndex),
+        1 => (member(), text()).prop_map(|(member, address)| {
+            PeerMessage::JoinRequest(JoinRequest { member, address })
+        }),
+        1 => (
+            disk_space(),
+            vec((member(), high_water_mark()), 0..5),
+            vec(member(), 0..5),
+            text(),
+            any::<bool>(),
+            capacity(),
+        )
+            .prop_map(
+                |(disk_space, high_water_mark, links, version, is_lagging, capacity)| {
+                    PeerMessage::PeerStatus(PeerStatus {
+                        disk_space,
+                        high_water_mark,
+                        links,
+                        version,
+                        is_lagging,
+                        capacity,
+                        has_root_password: true,
                     })
-                }),
-            1 => (member(), text()).prop_map(|(member, address)| {
-                PeerMessage::JoinRequest(JoinRequest { member, address })
-            }),
-            1 => (
-                disk_space(),
-                vec((member(), high_water_mark()), 0..5),
-                vec(member(), 0..5),
-                text(),
-                any::<bool>(),
-                capacity(),
-            )
-                .prop_map(
-                    |(disk_space, high_water_mark, links, version, is_lagging, capacity)| {
-                        PeerMessage::PeerStatus(PeerStatus {
-    has_root_password: false,
-                            disk_space,
-                            high_water_mark,
-                            links,
-                            version,
-                            is_lagging,
-                            capacity,
-                        })
-                    },
-                ),
-        ]
+                },
+            ),
+    ]
 }
 
 fn relay_request() -> impl Strategy<Value = RelayRequest> {
@@ -608,7 +608,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
         let (id, term, leader, indexes, fsync, [free_bytes, reserve_bytes]) = numbers;
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
-            revocation_file: None,
+            revocation_file: Some(term),
             id: NodeId(id),
             cluster: leader.map(|id| ClusterId(id.into())).ok_or(version.clone()),
             role,
