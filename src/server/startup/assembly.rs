@@ -129,9 +129,10 @@ fn create_node(
     check_lone_node(config, &replica)?;
     let joins = config.bootstrap.join;
     if let Some(advice) = config.join_advice.filter(|_| !joins && config.peers.is_empty()) {
-        // A node that is only invited is no member yet.
+        // An invited node may join at any time, unless this one has no fixed address.
         let records = replica.configuration().into_iter().flat_map(|latest| latest.records());
-        if records.filter(|record| record.directory.is_some()).count() > 1 {
+        let is_reachable = !config.bootstrap.takes_free_port;
+        if records.filter(|record| is_reachable || record.directory.is_some()).count() > 1 {
             let node = replica.reports().names().label(node);
             return Err(StartError::Grown(replica::second_cluster_risk(&node, advice)));
         }

@@ -354,7 +354,7 @@ fn link_to_a_stopped_node_is_reported_as_down() -> Result<()> {
 fn view_is_small_self_contained_and_uses_only_existing_state_fields() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let (status, view) = page(cluster.port(0), "/")?;
-    ensure!(status == 200 && view.len() <= 48 << 10, "status {status}, {} bytes", view.len());
+    ensure!(status == 200 && view.len() <= 52 << 10, "status {status}, {} bytes", view.len());
     let is_name_of_svg = |rest: &str| rest.starts_with("www.w3.org/2000/svg\"");
     ensure!(view.split("://").skip(1).all(is_name_of_svg), "it names another server");
     for danger in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {

@@ -60,12 +60,13 @@ fn lone_node_needs_a_fixed_address_to_grow_and_reports_its_removal() -> Result<(
     drop(first);
     EmbeddedNode::start(lone.clone())?.shutdown()?;
 
-    let first = EmbeddedNode::start(options(&cluster, 0, 1))?;
+    let error = failed_start(options(&cluster, 0, 1), NodeErrorKind::InvalidOptions);
+    assert!(error.to_string().contains("`with_join`"), "it lists only itself again: {error}");
+    let first = EmbeddedNode::start(options(&cluster, 0, 2).with_join())?;
     let second = EmbeddedNode::start(options(&cluster, 1, 2).with_join())?;
     second.wait_until_serving(TIMEOUT)?;
     assert_eq!(second.client()?.get_text("key")?.value.as_deref(), Some("value"));
     assert_eq!(first.client()?.members()?.value.members.len(), 2);
-    ensure!(kv(&first, "status")?.text().contains("`with_join`"), "it lists only itself again");
     drop(first);
     let error = failed_start(lone, NodeErrorKind::InvalidOptions);
     assert!(error.to_string().contains("needs a fixed address"), "{error}");

@@ -59,19 +59,29 @@ fn update_that_writes_nothing_does_not_rely_on_the_value_of_the_previous_one() -
     let client = AsyncClient::connect(Options::new([cluster.address(cluster.leader())]))?;
     let other = cluster.client();
     let context = &mut Context::from_waker(Waker::noop());
-    let mut first = pin!(client.update("key", |_| Some("first")));
+    let has_run = std::cell::Cell::new(false);
+    let mut first = pin!(client.update("key", |_| {
+        has_run.set(true);
+        Some("first")
+    }));
+    // The first update's write is applied and replaced before the second one begins, but the first one
+    // has not seen its response yet.
+    while !has_run.get() {
+        assert!(first.as_mut().poll(context).is_pending());
+        thread::yield_now();
+    }
+    while other.get("key")?.value.is_none() {}
+    other.put("key", "newer")?;
     let mut seen = None;
     {
         let mut second = pin!(client.update("key", |old| {
             seen = old.map(<[u8]>::to_vec);
             None::<&str>
         }));
-        assert!(first.as_mut().poll(context).is_pending());
         assert!(second.as_mut().poll(context).is_pending());
         while first.as_mut().poll(context).is_pending() {
             thread::yield_now();
         }
-        other.put("key", "newer")?;
         while second.as_mut().poll(context).is_pending() {
             thread::yield_now();
         }

@@ -466,15 +466,14 @@ function splitByWinner(group) {
   const isWin = ({ what }) => what === "elected" || what === "new leader";
   const won = [...new Set(group.filter(isWin).map(({ term }) => term))].sort((a, b) => a - b);
   const parts = [...won, Infinity].map((last) => ({ last, steps: [] }));
-  const requested = new Map(), followed = new Map();
-  for (const step of group) {
+  const requested = new Map();
+  for (const [place, step] of group.entries()) {
     const { what, node, member, way } = step;
-    if (isWin(step)) followed.set(node, step.term);
     if (way) requested.set(`${node} ${member} ${what} ${way}`, step.term);
     const request = `${node} ${member} ${REQUEST_OF[what]} ${way === "in" ? "out" : "in"}`;
-    // A rejection carries the voter's term. A lost link has none, and leads to the next election.
+    // A rejection carries the voter's term. A lost link has none, and belongs to its node's next leader.
     const term = step.granted === false ? requested.get(request) ?? step.term
-      : step.term || (followed.get(node) ?? 0) + 1;
+      : step.term || (group.slice(place).find((it) => it.node === node && isWin(it))?.term ?? Infinity);
     parts.find(({ last }) => term <= last).steps.push(step);
   }
   return parts.map(({ steps }) => steps);

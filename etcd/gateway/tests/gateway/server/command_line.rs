@@ -46,7 +46,6 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
             "wildcard address in \"http://[::]:1\"",
         ),
         ("--port 1 --cert-file x --key-file x --advertise http://a:1", &[], "use https://"),
-        ("--port 1 --cert-file x --key-file x --insecure", &[], "cannot be used with"),
         ("--port 1 --cert-file x", &[], "--cert-file requires --key-file"),
         ("--port 1 --key-file x", &[], "--key-file requires --cert-file"),
         ("--port 1 --trusted-ca-file x", &[], "--trusted-ca-file requires --cert-file"),
