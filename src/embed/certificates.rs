@@ -87,7 +87,8 @@ impl CertificateRequest {
     }
 
     /// Returns the serial number of the certificate that [`issue`](Self::issue) would replace, if there
-    /// is one. That certificate stays valid until it is [revoked](crate::Client::revoke_serial).
+    /// is one. That certificate stays valid until it is
+    /// [revoked](kvstore_client::Client::revoke_serial).
     #[must_use]
     pub fn current_serial(&self) -> Option<String> {
         let text = read_text(self.directory.join(format!("{}.crt", self.name))).ok()?;

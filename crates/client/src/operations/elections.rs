@@ -26,7 +26,7 @@ impl AsyncClient {
     /// Such a key blocks the candidates, but may be a registration such as `services/web/1`.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if `name` is empty. Otherwise the same as a read.
+    /// [`Invalid`](crate::Rejection::Invalid) if `name` is empty. Otherwise the same as a read.
     pub async fn leader(&self, name: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
         let (client, prefix) = (self.for_coordination(), prefix_of(name.as_ref())?);
         let all = Range::new(KeyRange::prefix(prefix.clone()));
