@@ -293,7 +293,7 @@ impl RawClient {
         put(&leader.map(|id| UnresponsiveLeader { id, term, relay: true }), &mut options);
         put(&Requester::default(), &mut options);
         put(&(None::<u32>, None::<LogIndex>), &mut options);
-        put(&None::<[u8; 16]>, &mut options);
+        put(&(None::<[u8; 16]>, None::<u64>), &mut options);
         put(&Some(term), &mut options);
         let response = self.send(options.as_slice(), &to_bytes(&RequestBody::Members))?;
         Ok(Response::decode(response)?.body)
