@@ -332,7 +332,9 @@ fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing
         let (mut new, mut old) = (RawClient::connect(cluster, 0)?, RawClient::connect(cluster, 1)?);
         let status = new.send(&[], &to_bytes(&RequestBody::Status))?;
         let known_bytes = to_bytes(&Response::decode(status.clone())?).len();
-        ensure!(status.len() == known_bytes + size_of::<u64>(), "the status has no new field");
+        // The empty `revocation_file` is encoded only because the new field follows it.
+        let added_bytes = to_bytes(&(None::<u64>, 1_u64)).len();
+        ensure!(status.len() == known_bytes + added_bytes, "the status has no new field");
 
         transfer_to(cluster, 0)?;
         let listed = new.list_in_term(cluster.status(0)?.term, None)?;
