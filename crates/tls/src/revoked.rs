@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use encoding_rs::UTF_8;
-use kvstore_core::types::account::{Account, comparable_issuer as comparable};
+use kvstore_core::types::account::{certificate_id, comparable_issuer};
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
@@ -29,7 +29,11 @@ impl Revoked {
     pub fn of<'a>(certificates: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut revoked = Self::default();
         for (issuer, serial) in certificates {
-            revoked.serials.entry(Some(comparable(issuer))).or_default().insert(serial.to_owned());
+            revoked
+                .serials
+                .entry(Some(comparable_issuer(issuer)))
+                .or_default()
+                .insert(serial.to_owned());
         }
         revoked
     }
@@ -37,7 +41,8 @@ impl Revoked {
     /// Returns whether the certificate that `issuer` has given the number `serial` is revoked.
     pub fn contains(&self, issuer: &str, serial: &str) -> bool {
         self.serials.iter().any(|(ca, serials)| {
-            serials.contains(serial) && ca.as_ref().is_none_or(|ca| *ca == comparable(issuer))
+            serials.contains(serial)
+                && ca.as_ref().is_none_or(|ca| *ca == comparable_issuer(issuer))
         })
     }
 
@@ -45,15 +50,15 @@ impl Revoked {
     /// one.
     pub(super) fn unknown_issuer(&self, known: &[&Certificate]) -> Option<&String> {
         let names = known.iter().flat_map(|it| [&it.subject_name, &it.issuer_name]);
-        let names = BTreeSet::from_iter(names.map(|name| comparable(name)));
-        self.issuers.iter().find(|issuer| !names.contains(&comparable(issuer)))
+        let names = BTreeSet::from_iter(names.map(|name| comparable_issuer(name)));
+        self.issuers.iter().find(|issuer| !names.contains(&comparable_issuer(issuer)))
     }
 
     fn compute_digest(&self) -> u64 {
-        let entries = self.serials.iter().flat_map(|(ca, serials)| {
-            serials.iter().map(move |serial| format!("{serial} {}", ca.as_deref().unwrap_or("")))
+        let ids = self.serials.iter().flat_map(|(ca, serials)| {
+            serials.iter().map(move |serial| certificate_id(ca.as_deref().unwrap_or(""), serial))
         });
-        entries.fold(0, |sum, entry| sum.wrapping_add(Account::named(&entry).0))
+        ids.fold(0, u64::wrapping_add)
     }
 }
 
@@ -82,7 +87,11 @@ pub(super) fn read(bytes: &[u8]) -> Result<Revoked, &'static str> {
         let is_indirect = extensions.any(|extension| extension.oid == OID_X509_EXT_ISSUER);
         let issuer = (!is_indirect).then(|| name_text(list.issuer()));
         let serials = list.iter_revoked_certificates().map(|entry| serial_text(entry.raw_serial()));
-        revoked.serials.entry(issuer.as_deref().map(comparable)).or_default().extend(serials);
+        revoked
+            .serials
+            .entry(issuer.as_deref().map(comparable_issuer))
+            .or_default()
+            .extend(serials);
         revoked.issuers.extend(issuer);
     }
     revoked.digest = revoked.compute_digest();

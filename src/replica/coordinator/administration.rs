@@ -27,7 +27,7 @@ impl Replica {
     }
 
     /// Notes that this node would bootstrap alone if its data directory were empty. It then adds no
-    /// member, and its refusal ends with `advice`.
+    /// member, and its rejection ends with `advice`.
     pub fn note_lone_bootstrap(&mut self, advice: &'static str) {
         self.membership.reconfiguration.join_advice = Some(advice);
     }

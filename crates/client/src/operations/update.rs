@@ -118,7 +118,7 @@ impl AsyncClient {
         let (mut place, inherited) =
             Place::take_turn(&client, &key, give_up_at).await.ok_or(Error::TimedOut)?;
         // `change` must see only a value that the key has had during this call, so that its error or
-        // its refusal to write is final. A write that was sent earlier may have been replaced by then.
+        // its choice not to write is final. A write that was sent earlier may have been replaced by then.
         let mut found = inherited.filter(|(sent, _)| began < *sent).map(|(_, written)| written);
         let mut failures = 0;
         loop {

@@ -32,7 +32,7 @@ pub struct Endpoint {
     pub kind: ListenerKind,
     /// Whether connections use TLS.
     pub security: Security,
-    /// Whether strangers are served only while authentication is on. On a TCP port on loopback, those
+    /// Whether untrusted callers are served only while authentication is on. On a TCP port on loopback, those
     /// are the other Unix accounts, and on any other TCP port, all callers.
     pub is_private: bool,
     /// The option that gave the address, for messages.

@@ -1,4 +1,4 @@
-//! Serves the calls of strangers on a private listener, but only while authentication is on. They
+//! Serves untrusted callers on a private listener, but only while authentication is on. They
 //! are other Unix accounts or, without an `UntrustedOwner`, callers from the network.
 //!
 //! While it is off, the nodes let every request through, so a cached copy of that switch would
@@ -35,7 +35,7 @@ struct Waiting {
     inputs: Vec<Input>,
 }
 
-/// One loop's calls from strangers.
+/// One loop's calls from untrusted callers.
 ///
 /// Invariant: every call in `queue` is in `waiting`.
 #[derive(Default)]

@@ -255,7 +255,7 @@ impl Pending {
         resumes_doubt || self.asked.has_effect() && self.attempts.perhaps_applied()
     }
 
-    /// Returns what the caller is told about `error`. Under the caller's id, an earlier call may have
+    /// Returns the error that the caller gets for `error`. Under the caller's id, an earlier call may have
     /// applied the write, and an outage keeps this one from finding out.
     pub(super) fn reported(&self, error: Error) -> Error {
         let is_outage = error.is_transient() || matches!(error, Error::ClusterReplaced { .. });
