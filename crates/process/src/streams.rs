@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read, Stderr, Stdin, Stdout, Write};
 use std::os::fd::AsFd;
 
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::{OFlags, fcntl_getfl, fstat, stat};
+use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat, stat};
 use rustix::io::retry_on_intr;
 
 /// A standard stream that waits for readiness instead of returning `WouldBlock`.
@@ -42,11 +42,13 @@ impl<S: AsFd> BlockingStream<S> {
     }
 
     /// Waits until the reader of this pipe or socket has closed it, and returns `true`. For a file,
-    /// it waits forever. Returns `false` if the stream cannot be polled.
+    /// it waits forever. Returns `false` if the stream cannot be polled, or is a terminal, whose end
+    /// must not stop a detached process.
     pub fn wait_for_hang_up(&self) -> bool {
         // macOS reports a hang-up only together with some requested event. This one never occurs.
         let mut stream = [PollFd::new(&self.0, PollFlags::RDBAND)];
-        retry_on_intr(|| poll(&mut stream, None)).is_ok()
+        fstat(&self.0).is_ok_and(|it| !FileType::from_raw_mode(it.st_mode).is_char_device())
+            && retry_on_intr(|| poll(&mut stream, None)).is_ok()
             && stream[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
     }
 

@@ -282,6 +282,8 @@ pub struct Storage {
     reads: usize,
     /// The number of jobs in flight that prepare or remove segment files.
     segment_jobs: usize,
+    /// The last argument of [`Storage::purge`].
+    purged: LogIndex,
     space: free_space::FreeSpace,
     location: Location,
     failed: Option<WriteError>,
@@ -376,6 +378,7 @@ impl Storage {
             space: free_space::FreeSpace::default(),
             reads: 0,
             segment_jobs: 0,
+            purged: LogIndex::ZERO,
             failed: None,
         };
         Ok((storage, recovered))
@@ -513,6 +516,25 @@ impl Storage {
             let part_bytes = self.wal.spares().part_bytes();
             self.begin(JobWork::MakeSpare { part_bytes });
         }
+    }
+
+    /// Works towards a directory without any trace of the entries up to `index`. Call it in every turn.
+    ///
+    /// Returns the index up to which the caller must take a snapshot and
+    /// [release the log](Storage::release_log), or `None` once that is done.
+    pub fn purge(&mut self, index: LogIndex) -> Option<LogIndex> {
+        if index == LogIndex::ZERO {
+            return None;
+        }
+        if std::mem::replace(&mut self.purged, index) < index {
+            self.wal.taint(index);
+        }
+        // A segment that was released earlier may become a spare only now.
+        let recycled = self.wal.take_tainted_spares();
+        if !recycled.is_empty() {
+            self.begin(JobWork::Clear(recycled.into_iter().map(Obsolete::File).collect()));
+        }
+        Some(self.wal.last_tainted()?.max(index))
     }
 
     /// Removes all spare (preallocated) segment files except one, to free space on a nearly full

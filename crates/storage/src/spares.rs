@@ -31,10 +31,11 @@ pub(super) fn recycled_name(segment: u64) -> String {
 
 /// Returns whether `name` is the name of an old segment file that is kept for reuse.
 pub(super) fn is_recycled_name(name: &str) -> bool {
-    let number = name.strip_circumfix("spare-", ".wal");
-    number
-        .and_then(|number| number.parse().ok())
-        .is_some_and(|number| recycled_name(number) == name)
+    recycled_segment(name).is_some_and(|number| recycled_name(number) == name)
+}
+
+fn recycled_segment(name: &str) -> Option<u64> {
+    name.strip_circumfix("spare-", ".wal")?.parse().ok()
 }
 
 /// Tracks a data directory's spares: the preallocated files that will become log segments.
@@ -50,6 +51,13 @@ pub(super) struct Spares {
 }
 
 impl Spares {
+    /// Takes the ready files that were segments up to the number `last`.
+    pub(super) fn take_recycled(&mut self, last: u64) -> Vec<String> {
+        self.ready
+            .extract_if(.., |name| recycled_segment(name).is_some_and(|it| it <= last))
+            .collect()
+    }
+
     /// Returns the number of spares, including those still being prepared.
     pub(super) fn len(&self) -> usize {
         self.ready.len() + self.coming

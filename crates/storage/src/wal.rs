@@ -251,6 +251,8 @@ pub(super) struct Wal {
     /// The headers of all segments, from the oldest to the active one. They determine when a
     /// snapshot makes a segment obsolete, and whether its file can then be reused.
     held: VecDeque<SegmentHeader>,
+    /// The segments up to this number may have forgotten values, so their files must not be reused.
+    tainted_through: u64,
 }
 
 impl Wal {
@@ -294,6 +296,7 @@ impl Wal {
             spares,
             spare_wanted_from,
             held,
+            tainted_through: 0,
         }
     }
 
@@ -351,7 +354,9 @@ impl Wal {
         while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
             let SegmentHeader { segment, size_bytes, .. } =
                 self.held.pop_front().expect("the loop condition found two segments");
-            if size_bytes == self.options.segment_bytes && self.spares.is_below_limit() {
+            let is_reusable =
+                size_bytes == self.options.segment_bytes && segment > self.tainted_through;
+            if is_reusable && self.spares.is_below_limit() {
                 self.spares.expect_one();
                 released.push(Obsolete::Segment(segment));
             } else {
@@ -388,6 +393,31 @@ impl Wal {
         Ok(())
     }
 
+    /// Marks the released segments as having forgotten values, and also the others if one of them has an
+    /// entry up to `index`. The next record then starts a new segment.
+    pub(super) fn taint(&mut self, index: LogIndex) {
+        self.tainted_through = match self.held.front() {
+            Some(oldest) if oldest.first_index > index => {
+                self.tainted_through.max(oldest.segment - 1)
+            }
+            _ => self.active.header.segment,
+        };
+    }
+
+    /// Takes the spares that still have the records of a tainted segment.
+    pub(super) fn take_tainted_spares(&mut self) -> Vec<String> {
+        self.spares.take_recycled(self.tainted_through)
+    }
+
+    /// Returns `None` if no tainted segment is left. Otherwise returns the last index that they have,
+    /// or 0 while one of them is still active.
+    pub(super) fn last_tainted(&self) -> Option<LogIndex> {
+        let is_tainted = |header: &&SegmentHeader| header.segment <= self.tainted_through;
+        self.held.front().filter(is_tainted)?;
+        let first_clean = self.held.iter().find(|header| !is_tainted(header));
+        Some(first_clean.map_or(LogIndex::ZERO, |header| header.first_index.prev()))
+    }
+
     /// Returns whether a [`LogWrite`] is in flight.
     pub(super) fn is_writing(&self) -> bool {
         self.active.file.is_none()
@@ -408,7 +438,9 @@ impl Wal {
     ) -> LogWrite {
         assert!(!self.is_writing(), "a log write is already in flight");
         let end = self.active.offset + record_bytes(payload.len());
-        if page_ceil(end) + PAGE_BYTES > self.active.header.size_bytes as usize {
+        if page_ceil(end) + PAGE_BYTES > self.active.header.size_bytes as usize
+            || self.active.header.segment <= self.tainted_through
+        {
             return self.roll(summary, (kind, payload));
         }
         let start = page_floor(self.active.offset);

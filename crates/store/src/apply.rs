@@ -7,19 +7,20 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term,
 };
-use kvstore_protocol::client::users::{Author, UserCommand};
+use kvstore_protocol::client::users::{AuthError, Author, UserChange, UserCommand};
 use kvstore_protocol::client::{
     Actor, Attribution, Command, Operation, Outcome, RequestError, RequestResult, StoreError,
     StoreResult, Write,
 };
 use kvstore_wire::entry::{Configuration, Entry, Payload};
 
-use super::keyspace::Budget;
+use super::keyspace::{ARCHIVE_VERSION, Budget};
 use super::lease::Payer;
 use super::number::{self, NumberError};
 use super::sessions::{Receipt, Sender, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
-use super::{Applied, OperationCounts, StateMachine, Users, check_write};
+use super::users::Table;
+use super::{Applied, FORGET_VERSION, OperationCounts, StateMachine, Users, check_write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
 /// processed.
@@ -209,7 +210,11 @@ impl StateMachine {
     ) {
         self.advance(index, timestamp);
         let is_new_cluster = self.cluster == ClusterId(0);
+        let before = self.rules_version;
         self.adopt(configuration);
+        if before < ARCHIVE_VERSION && self.rules_version >= ARCHIVE_VERSION {
+            self.users.entitle_all(Some(self.revision()));
+        }
         if is_new_cluster && self.rules_version != 0 {
             self.keyspace.history.set_age(None);
         }
@@ -402,7 +407,7 @@ impl StateMachine {
             &Operation::RevokeLease { id, .. } => {
                 unchanged(Summary::Failed(StoreError::LeaseNotFound(id)))
             }
-            Operation::ChangeUsers(change) => match self.users.table.changed(change) {
+            Operation::ChangeUsers(change) => match self.changed_users(change) {
                 Ok(table) => done(Step::SetUsers(Arc::new(table))),
                 Err(error) => unchanged(Summary::Failed(StoreError::Auth(error))),
             },
@@ -413,6 +418,11 @@ impl StateMachine {
             Operation::SetAutomaticHistory => done(Step::SetHistoryAge(None)),
             Operation::ForgetHistory => done(Step::ForgetHistory),
         }
+    }
+
+    fn changed_users(&self, change: &UserChange) -> Result<Table, AuthError> {
+        let is_news = self.rules_version >= ARCHIVE_VERSION && !self.users.is_unchanged_by(change);
+        self.users.table.changed(change, is_news.then(|| self.revision()))
     }
 
     /// Plans the grant of a lease, and returns its id, which is `id` unless that is
@@ -523,10 +533,20 @@ impl StateMachine {
                 self.ended_lease = Some(id);
             }
             Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
-            Step::Compact(revision) => self.keyspace.history.compact(*revision),
+            Step::Compact(revision) => {
+                self.keyspace.history.compact(*revision);
+                self.keyspace.archive = None;
+            }
             &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,
             &Step::SetHistoryAge(max_age_ms) => self.keyspace.history.set_age(max_age_ms),
-            Step::ForgetHistory => self.keyspace.history.forget(),
+            Step::ForgetHistory => {
+                self.keyspace.history.forget();
+                self.keyspace.archive = None;
+                if self.rules_version >= FORGET_VERSION {
+                    self.sessions.forget_values(self.oldest_revision());
+                    self.forgotten_at = self.index;
+                }
+            }
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true
@@ -580,10 +600,11 @@ impl StateMachine {
         };
         // Trim the history only after computing the results above, because they may need the
         // revisions that trimming drops.
-        self.keyspace.history.trim(
+        self.keyspace.trim(
             self.cluster_time,
             self.history_capacity_bytes(),
             self.quota_bytes(),
+            self.rules_version,
         );
         applied
     }

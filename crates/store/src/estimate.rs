@@ -163,7 +163,11 @@ impl<'a> Estimate<'a> {
     fn add_txn(&mut self, txn: &Txn) {
         for compare in &txn.compares {
             let compared = compared_bytes(compare);
-            if compare.keys.end != RangeEnd::Single {
+            if let CompareTarget::Unchanged(revision) = compare.target {
+                // Examining a change costs at most a few times its size.
+                let next = Revision(revision.0.saturating_add(1));
+                self.examined_bytes += 4 * self.history.bytes_from(next);
+            } else if compare.keys.end != RangeEnd::Single {
                 self.examined_bytes += self
                     .examine(self.store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
                     + self.new_keys * EXAMINED_KEY_BYTES;

@@ -44,7 +44,7 @@ impl StateMachine {
             let live_bytes = quota::pair_bytes(pair.key, pair.value, pair.lease);
             ((pair.key, CURRENT), SpaceUsage { keys: 1, live_bytes, ..SpaceUsage::default() })
         });
-        let oldest = self.hidden_before(author);
+        let oldest = self.first_visible_change(author);
         let changes = keyspace.history.sizes_by_key(oldest, start).map(|(place, history_bytes)| {
             (place, SpaceUsage { changes: 1, history_bytes, ..SpaceUsage::default() })
         });

@@ -71,7 +71,7 @@ pub use check::{check_not_empty, check_txn, check_write};
 pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };
-use keyspace::{Budget, Keyspace};
+use keyspace::{ARCHIVE_VERSION, Budget, Keyspace};
 pub use keyspace::{Candidate, Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_protocol::client::users::Author;
@@ -96,6 +96,8 @@ pub use users::{MAX_TOKENS, Need, Permissions, Users};
 const STATE_DOMAIN: u64 = 5;
 /// The first cluster version that changes how an existing kind of entry is applied.
 const FIRST_RULES_VERSION: u32 = 6;
+/// The first cluster version in which forgetting the history extends to cached results and files.
+const FORGET_VERSION: u32 = 7;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +150,9 @@ pub struct StateMachine {
     /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between
     /// clusters.
     cluster: ClusterId,
+    /// The index of the last entry that has made the cluster forget its history, or 0. It is set
+    /// from [`FORGET_VERSION`] on.
+    forgotten_at: LogIndex,
     /// The cluster version whose rules apply to the next entry. It is 0 below
     /// [`FIRST_RULES_VERSION`], so that the snapshots and the digest are those of older releases.
     rules_version: u32,
@@ -179,6 +184,7 @@ impl StateMachine {
     pub fn new(limits: SessionLimits) -> Self {
         Self {
             cluster: ClusterId(0),
+            forgotten_at: LogIndex(0),
             rules_version: 0,
             index: LogIndex(0),
             cluster_time: ClusterTime::ZERO,
@@ -214,6 +220,8 @@ impl StateMachine {
         self.users.tokens = Default::default();
         self.leases.restart(self.cluster_time);
         self.adopt(configuration);
+        self.forgotten_at = LogIndex(0);
+        self.users.entitle_all((self.rules_version >= ARCHIVE_VERSION).then_some(revision));
         // The snapshots of an older cluster version cannot hold this setting.
         self.keyspace.history.limits.is_automatic &= self.rules_version != 0;
         self
@@ -316,13 +324,34 @@ impl StateMachine {
     }
 
     /// Returns the revision below which the history counts as compacted for `author`, or 0 if that
-    /// user may read all of it. Only the role `root` may read the older part.
-    pub(crate) fn hidden_before(&self, author: &Author) -> Revision {
+    /// user may read all of it. Without the role `root`, a user may read the older part only from its
+    /// last new password, role or grant on.
+    pub fn hidden_before(&self, author: &Author) -> Revision {
         let recent = self.changes().recent;
         if recent == Revision(0) || self.require_root(author).is_ok() {
             Revision(0)
         } else {
-            recent
+            self.users.entitled_at(author).map_or(recent, |since| since.min(recent))
+        }
+    }
+
+    /// Returns the revision below which `author` may not see changes. Those of the oldest visible
+    /// revision show what it has replaced, and in a quiet store, that can be arbitrarily long ago.
+    pub fn first_visible_change(&self, author: &Author) -> Revision {
+        if self.require_root(author).is_ok() {
+            return Revision(0);
+        }
+        let history = self.changes();
+        let compacted = history.compacted();
+        let is_overdue = history.first_timestamp_from(compacted).is_some_and(|(revision, time)| {
+            revision == compacted
+                && self.cluster_time.0.saturating_sub(time.0) > history.limits.max_age_ms
+                && self.users.entitled_at(author).is_none_or(|since| since >= revision)
+                && self.keyspace.archive.is_none()
+        });
+        match self.hidden_before(author).max(if is_overdue { compacted } else { Revision(0) }) {
+            Revision(0) => Revision(0),
+            oldest => oldest.next(),
         }
     }
 
@@ -409,6 +438,12 @@ impl StateMachine {
         self.changes().oldest()
     }
 
+    /// Returns the index up to which log entries and snapshots may have values that the cluster was
+    /// told to forget, or 0.
+    pub fn forgotten_at(&self) -> LogIndex {
+        self.forgotten_at
+    }
+
     /// Returns the leases and the keys that are attached to them.
     pub fn leases(&self) -> &Leases {
         &self.leases
@@ -444,6 +479,7 @@ impl StateMachine {
             + pairs
             + (self.users.table.bytes + self.users.tokens.bytes()) as u64
             + self.changes().bytes()
+            + self.keyspace.archived().map_or(0, History::bytes)
             + self.leases.snapshot_bytes()
             + sessions
             + closed
@@ -535,12 +571,14 @@ impl StateMachine {
         if let Some(entry) = &self.unfinished {
             return entry.digest;
         }
+        let archive = self.keyspace.archived().map_or(0, History::digest);
+        let since_version_7 = archive.wrapping_add(self.forgotten_at.0);
         Hash64::new(STATE_DOMAIN)
             .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)
             .number(self.cluster_time.0)
             .number(self.keyspace.store.digest())
-            .number(self.changes().digest())
+            .number(self.changes().digest().wrapping_add(since_version_7))
             .number(self.leases.digest().wrapping_add(self.rules_version.into()))
             .number(self.sessions.digest().wrapping_add(self.users.digest()))
             .number(self.storage_limits.quota_bytes)

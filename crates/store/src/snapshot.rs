@@ -9,6 +9,7 @@
 //!                     | history size limit u64 | history age limit u64 | lease limit u64
 //!                     | cluster id u128 | term u64 | since cluster version 6: that version u32
 //!                     | is the history automatic u8 | first recent revision u64
+//!                     | if the history was forgotten: the index of that entry u64
 //!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
@@ -24,10 +25,14 @@
 //!                     | if it has an attribution: time of day u64 | number of its actor u32
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
 //!                     | list of (name, list of grants)
+//!                     | since cluster version 7, unless empty: list of revoked certificates
+//!                     | list of (name, revision of its last new permission)
 //!                     (absent if the store has never had users)
 //!   type 13  token    id u128 | user | deadline u64
 //!   type 14  term     term u64 | time of its end u64        (in which a lease was last renewed)
 //!   type 15  actor    the cause of a revision, before its first use (they are numbered from 0)
+//!   type 16  archive  compacted revision u64 | first revision u64
+//!                     (the revisions that follow are the archive's, and omit no value)
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | is owner u8 | postdated u8
 //! ```
@@ -38,7 +43,7 @@
 //! A long value that the history and the store share in memory is written only once, with the
 //! change that put it. Later items with that value omit it, and the reader shares it again.
 //!
-//! The order is: header, limits, changes, key-value pairs, users, tokens, terms, leases,
+//! The order is: header, limits, changes, archive, key-value pairs, users, tokens, terms, leases,
 //! ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the
 //! same index produce identical bytes. Checksums are left to the storage and network layers. The
 //! final digest verifies that the rebuilt state equals the original.
@@ -59,7 +64,7 @@ use kvstore_wire::layout::{layout, put, take, to_bytes};
 use kvstore_wire::{DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 use thiserror::Error;
 
-use super::keyspace::HistoryLimits;
+use super::keyspace::{Archive, HistoryLimits};
 use super::lease::EndedTerm;
 use super::sessions::closed_ids::ClosedId;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
@@ -88,6 +93,10 @@ const USERS: u8 = 12;
 const TOKEN: u8 = 13;
 const TERM: u8 = 14;
 const ACTOR: u8 = 15;
+const ARCHIVE: u8 = 16;
+
+/// No value is omitted from this revision on.
+const NEVER: Revision = Revision(u64::MAX);
 
 /// The writer encodes about this many bytes of changes or pairs at a time.
 const BATCH_BYTES: usize = 8 << 10;
@@ -97,6 +106,9 @@ pub struct SnapshotWriter {
     /// The history, or `None` once it is completely written. The other two fields are the revision
     /// of the last written change, and how many changes of that revision have been written.
     changes: Option<(History, Revision, u32)>,
+    /// The archive, until it takes the place of the history in `changes`.
+    archive: Option<Box<Archive>>,
+    is_in_archive: bool,
     /// The first revision that has changes in the history, or the revision after the newest if the
     /// history is empty.
     first_change: Revision,
@@ -159,6 +171,7 @@ impl SnapshotWriter {
         let written = SnapshotTrailer { pairs: 0, sessions: 0, digest: state.digest() };
         let sums = [
             history.sum_of_hashes(),
+            state.keyspace.archived().map_or(0, History::sum_of_hashes),
             state.keyspace.store.digest(),
             state.leases.sum_of_hashes(),
             state.users.digest(),
@@ -182,12 +195,17 @@ impl SnapshotWriter {
                 out.u32(state.rules_version);
                 put(&(limits.is_automatic, history.recent), out);
             }
+            if state.forgotten_at != LogIndex(0) {
+                out.u64(state.forgotten_at.0);
+            }
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
         let (terms, leases) = state.leases.into_leaves();
         let (sessions, closed_ids) = state.sessions.into_leaves();
         Self {
             changes: Some((state.keyspace.history, first_change, 0)),
+            archive: state.keyspace.archive,
+            is_in_archive: false,
             first_change,
             actors: BTreeMap::new(),
             pairs: state.keyspace.store.into_leaves(),
@@ -243,9 +261,10 @@ impl SnapshotWriter {
                 let start = (*revision, change.timestamp());
                 put_revision(&mut self.pending, &mut self.actors, start, attribution);
             }
+            let omitted_from = if self.is_in_archive { NEVER } else { self.first_change };
             let hashes = put_item(&mut self.pending, CHANGE, |out| {
                 let previous = out.with_length(|out| {
-                    change.previous().map(|pair| put_pair(out, pair, self.first_change))
+                    change.previous().map(|pair| put_pair(out, pair, omitted_from))
                 });
                 [previous, change.pair().map(|pair| put_pair(out, pair, revision.next()))]
             });
@@ -262,6 +281,10 @@ impl SnapshotWriter {
     fn encode_next_items(&mut self) {
         if self.changes.is_some() {
             self.encode_changes();
+        } else if let Some(archive) = self.archive.take() {
+            let start = (archive.changes.compacted(), archive.changes.watchable());
+            put_item(&mut self.pending, ARCHIVE, |out| put(&start, out));
+            (self.changes, self.is_in_archive) = (Some((archive.changes, start.1, 0)), true);
         } else if let Some((leaf, mut at)) =
             self.leaf.take().or_else(|| Some((self.pairs.next()?, 0)))
         {
@@ -504,7 +527,20 @@ impl SnapshotReader {
             ACTOR => self.actors.push(take(item, "actor")?),
             REVISION => {
                 self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?;
-                self.state.keyspace.history.attribution = self.take_attribution(item)?;
+                let attribution = self.take_attribution(item)?;
+                being_read(&mut self.state).attribution = attribution;
+            }
+            ARCHIVE => {
+                let (compacted, first): (Revision, Revision) = take(item, "archive")?;
+                let (oldest, end) =
+                    (compacted.max(Revision::FIRST), self.state.changes().watchable());
+                let is_sound = first <= end && oldest <= first && first <= oldest.next();
+                require(
+                    is_sound && self.state.keyspace.archive.is_none(),
+                    "its archive is out of place",
+                )?;
+                self.state.keyspace.archive = Some(Box::new(Archive::new(compacted, first, end)));
+                self.next_change = None;
             }
             END => {
                 require(
@@ -524,7 +560,7 @@ impl SnapshotReader {
         revision: Revision,
         timestamp: ClusterTime,
     ) -> Result<(), SnapshotError> {
-        let history = self.state.changes();
+        let history = being_read(&mut self.state);
         let is_later = self
             .next_change
             .is_none_or(|((last, count), time)| count > 0 && last < revision && time <= timestamp);
@@ -532,7 +568,9 @@ impl SnapshotReader {
             is_later && (history.watchable()..=history.newest()).contains(&revision),
             "a revision in its history is out of order",
         )?;
-        self.first_change = self.first_change.min(revision);
+        if self.state.keyspace.archive.is_none() {
+            self.first_change = self.first_change.min(revision);
+        }
         self.next_change = Some(((revision, 0), timestamp));
         Ok(())
     }
@@ -566,7 +604,9 @@ impl SnapshotReader {
 
     fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {
         self.check_place(CHANGE)?;
-        let history = &mut self.state.keyspace.history;
+        let omitted_from =
+            if self.state.keyspace.archive.is_some() { NEVER } else { self.first_change };
+        let history = being_read(&mut self.state);
         let pairs = change.split_first_chunk().and_then(|(length, pairs)| {
             pairs.split_at_checked(u32::from_le_bytes(*length) as usize)
         });
@@ -580,7 +620,7 @@ impl SnapshotReader {
                 .map(Some)
                 .ok_or(DecodeError::Invalid("change")),
         };
-        let pairs = [take(previous, self.first_change)?, take(new, position.0.next())?];
+        let pairs = [take(previous, omitted_from)?, take(new, position.0.next())?];
         if matches!(pairs, [None, None]) {
             return Err(DecodeError::Invalid("change").into());
         }
@@ -623,8 +663,17 @@ impl SnapshotReader {
             history.recent = take(item, "recent revision")?;
             require(history.recent <= revision, "the older part of its history is in the future")?;
         }
+        self.state.forgotten_at = LogIndex(if item.remaining() == 0 { 0 } else { item.u64()? });
         self.is_begun = true;
         Ok(())
+    }
+}
+
+/// Returns the list to which the next changes of a snapshot belong.
+fn being_read(state: &mut StateMachine) -> &mut History {
+    match &mut state.keyspace.archive {
+        Some(archive) => &mut archive.changes,
+        None => &mut state.keyspace.history,
     }
 }
 

@@ -195,6 +195,10 @@ impl Replica {
                 self.result_page(now, author, &range, max_bytes, work_bytes)
             }
             R::Read { txn, .. } => self.txn_response(now, author, &txn, max_bytes, work_bytes)?,
+            R::Past { ref keys, revision, continues } => {
+                let page = self.past_page(now, author, (keys, revision, continues), work_bytes);
+                page.map_err(RequestError::Store)?
+            }
             R::Watch { .. } => self.start_watch(waiter, pending)?,
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -233,6 +237,7 @@ impl Replica {
             | R::LeasedKeys { .. }
             | R::History
             | R::Log { .. }
+            | R::Changes { .. }
             | R::Hash { .. }
             | R::Roster { .. }
             | R::ListSessions) => self.reports().respond(now, author, request, work_bytes)?,

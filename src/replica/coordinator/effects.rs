@@ -279,7 +279,13 @@ impl Replica {
     /// old history. Then records in the log how far it is synced and committed.
     fn maintain_log_and_memory(&mut self, now: Instant) -> WriteResult {
         if self.has_state() {
-            self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
+            self.snapshots.compact_log(
+                now,
+                self.state.forgotten_at(),
+                &mut self.raft,
+                &mut self.storage,
+                &self.space,
+            );
             self.release_memory(now);
         }
         // A quarantined leader must still read entries from disk for its followers, because it

@@ -2,11 +2,12 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::Revision;
+use kvstore_core::types::account::Account;
 use kvstore_protocol::client::properties::Timing;
 use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
-    ITEM_BYTES, Range, RangeResult, RequestBody, RequestError, RequestResult, ResponseBody,
-    StoreError, StoreResult, Txn,
+    ITEM_BYTES, KeyRange, Range, RangeResult, RequestBody, RequestError, RequestResult,
+    ResponseBody, StoreError, StoreResult, Txn,
 };
 use kvstore_wire::MAX_RESPONSE_BYTES;
 
@@ -172,16 +173,60 @@ impl Replica {
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> ResponseBody {
-        let visible = if self.retention.is_kept_visible(now, range.revision) {
-            Ok(())
-        } else {
-            self.state.check_visible(author, range.revision)
-        };
+        let visible = self.check_still_visible(now, author, range.revision);
         let page = visible.and_then(|()| self.state.retained_range(range, max_bytes, work_bytes));
         if page.is_ok() {
             self.hold_revision_of(now, range);
         }
         self.page_response(now, author, range, page)
+    }
+
+    /// Returns a page of `keys` as they were after `revision`, and keeps what the next page needs.
+    pub(super) fn past_page(
+        &mut self,
+        now: Instant,
+        author: &Author,
+        (keys, revision, continues): (&KeyRange, Revision, bool),
+        work_bytes: &mut u64,
+    ) -> StoreResult<ResponseBody> {
+        if continues {
+            self.check_still_visible(now, author, revision)?;
+        } else {
+            self.state.check_visible(author, revision)?;
+        }
+        let page = self.state.past_page(keys, revision, continues, work_bytes)?;
+        if page.next.is_some() {
+            self.retention.hold_for_page(now, revision);
+            self.keep_visible(now, author, revision);
+        }
+        Ok(ResponseBody::Past(page))
+    }
+
+    /// Checks that `author` may read a further page at `revision`.
+    fn check_still_visible(
+        &mut self,
+        now: Instant,
+        author: &Author,
+        revision: Revision,
+    ) -> StoreResult {
+        let visible = self.state.check_visible(author, revision);
+        let is_kept =
+            visible.is_err() && self.retention.is_kept_visible(now, self.reader(author), revision);
+        if is_kept { Ok(()) } else { visible }
+    }
+
+    fn keep_visible(&mut self, now: Instant, author: &Author, revision: Revision) {
+        if self.state.require_root(author).is_err() {
+            self.retention.keep_visible(now, self.reader(author), revision);
+        }
+    }
+
+    /// Identifies a user with its current permissions, so that a hold reveals nothing to another user,
+    /// or under a later grant.
+    fn reader(&self, author: &Author) -> u128 {
+        let users = self.state.users();
+        let name = users.name_of(author).ok().flatten().unwrap_or_default();
+        u128::from(Account::of_user(name).0) << 64 | u128::from(users.revision())
     }
 
     /// Runs a read-only transaction. If the client must read the results in pages, keeps the
@@ -228,9 +273,8 @@ impl Replica {
             self.hold_revision_of(now, range);
         }
         // The current revision stays visible for much longer than a page takes.
-        if page.is_ok() && range.revision != Revision(0) && self.state.require_root(author).is_err()
-        {
-            self.retention.keep_visible(now, range.revision);
+        if page.is_ok() && range.revision != Revision(0) {
+            self.keep_visible(now, author, range.revision);
         }
         match page {
             Ok(page) => ResponseBody::Range(page),

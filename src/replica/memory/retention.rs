@@ -14,7 +14,7 @@
 //! contains. A new read or watch cannot start in retained changes, so whether it is accepted
 //! depends only on replicated state.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
@@ -63,9 +63,9 @@ impl Holds {
 #[derive(Default)]
 pub(crate) struct Retention {
     pages: Holds,
-    /// The revisions that users without the role `root` are scanning. Their next pages may be in
+    /// The revisions that each reader without the role `root` is scanning. Its next pages may be in
     /// the older part of the history, just as they may be compacted.
-    visible: Holds,
+    visible: BTreeMap<u128, Holds>,
     /// The changes that watches have read since they were compacted. Such a watch may be reopened
     /// to read them again.
     reads: Holds,
@@ -81,16 +81,26 @@ impl Retention {
         self.pages.add(revision.next(), now + PAGE_TIMEOUT);
     }
 
-    /// Lets users without the role `root` read the next page at `revision`.
-    pub(crate) fn keep_visible(&mut self, now: Instant, revision: Revision) {
+    /// Lets `reader` read the next page at `revision`.
+    pub(crate) fn keep_visible(&mut self, now: Instant, reader: u128, revision: Revision) {
         // This drops the expired holds, which may never be asked for.
-        self.visible.oldest(now);
-        self.visible.add(revision, now + PAGE_TIMEOUT);
+        if !self.visible.contains_key(&reader) {
+            self.visible.retain(|_, holds| holds.oldest(now).is_some());
+        }
+        let holds = self.visible.entry(reader).or_default();
+        holds.oldest(now);
+        holds.add(revision, now + PAGE_TIMEOUT);
     }
 
-    /// Returns whether every user may read a further page at `revision`.
-    pub(crate) fn is_kept_visible(&mut self, now: Instant, revision: Revision) -> bool {
-        self.visible.oldest(now).is_some_and(|oldest| oldest <= revision)
+    /// Returns whether `reader` may read a further page at `revision`.
+    pub(crate) fn is_kept_visible(
+        &mut self,
+        now: Instant,
+        reader: u128,
+        revision: Revision,
+    ) -> bool {
+        let oldest = self.visible.get_mut(&reader).and_then(|holds| holds.oldest(now));
+        oldest.is_some_and(|oldest| oldest <= revision)
     }
 
     /// Keeps the changes from `revision` onwards for a watch that is reading them.

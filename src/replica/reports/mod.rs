@@ -120,6 +120,10 @@ impl<'a> Reports<'a> {
                 let page = state.log(author, keys, *since_unix_ms, *from, work_bytes);
                 ResponseBody::Log(page.map_err(RequestError::Store)?)
             }
+            R::Changes { keys, from, until } => {
+                let page = state.change_page(author, keys, (*from, *until), work_bytes);
+                ResponseBody::Changes(page.map_err(RequestError::Store)?)
+            }
             R::History => ResponseBody::History(
                 state.history_for(author),
                 space.quota_status(raft, state, self.names()),

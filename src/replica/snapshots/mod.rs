@@ -117,6 +117,8 @@ pub(super) struct Snapshots {
     /// The longest time that snapshot work has delayed a turn of the event loop since the last
     /// `snapshot saved` log line.
     longest_turn: Duration,
+    /// The index up to which the log must be released, because it has values that were forgotten.
+    purge_through: Option<LogIndex>,
     pub(super) sender: Sender,
     /// The clients that have requested a snapshot, each with the log index that it must cover.
     waiters: Vec<(Waiter, LogIndex)>,
@@ -179,6 +181,7 @@ impl Snapshots {
             last_bytes: last.map_or(0, |last| last.bytes),
             busy_since: None,
             longest_turn: Duration::ZERO,
+            purge_through: None,
             sender: Sender::new(slice_bytes),
             waiters: Vec::new(),
             downloads: Downloads::new(slice_bytes),
@@ -283,9 +286,12 @@ impl Snapshots {
     ///   snapshot and then continue with entries. Before the transfer starts, the log has grown by
     ///   about half the snapshot's size at most, or a new snapshot would be due. During the
     ///   transfer, it grows by less than the snapshot's size if the follower can keep up.
+    ///
+    /// Neither applies to the entries up to `forgotten_at`, whose values must leave the disk.
     pub(super) fn compact_log(
-        &self,
+        &mut self,
         now: Instant,
+        forgotten_at: LogIndex,
         raft: &mut Raft,
         storage: &mut Storage,
         space: &Space,
@@ -304,7 +310,9 @@ impl Snapshots {
         };
         let needed_after =
             raft.status().wanted_after(now).max(storage.index_before_last(needed_bytes));
-        raft.log_mut().compact(needed_after.min(storage.index_before_last(latest_bytes)));
+        let unneeded = needed_after.min(storage.index_before_last(latest_bytes));
+        self.purge_through = storage.purge(forgotten_at);
+        raft.log_mut().compact(unneeded.max(self.purge_through.unwrap_or(LogIndex::ZERO)));
         storage.release_log(raft.log().base().index);
     }
 
@@ -338,6 +346,9 @@ impl Snapshots {
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || self.has_shrunk(state)
+            || self.purge_through.is_some_and(|index| {
+                index <= state.index() && !covers(storage.snapshot_id(), index)
+            })
             || raft.is_leader() && raft.status().quarantined().values().any(needs_repair)
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));

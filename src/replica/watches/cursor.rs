@@ -60,8 +60,8 @@ pub(super) struct Cursor {
     /// All events before this position have been sent. It is not updated while the watch waits in
     /// the `RangeIndex` for a change to its keys.
     pub(super) next: Position,
-    /// Where the older part of the history ended when the watch was created. The watch needs the
-    /// role `root` until it has got there.
+    /// Where the older part of the history ended when the watch was created. Until the watch has got
+    /// there, its user must remain allowed to read that part.
     pub(super) first_recent: Revision,
     pub(super) with_previous: bool,
     /// Whether the events come with the time and the cause of their revisions.

@@ -185,9 +185,14 @@ impl Watches {
         }
         check_not_empty(&keys).map_err(RequestError::Store)?;
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
-        let first_recent = history.first_recent();
-        if from < first_recent && state.require_root(&author).is_err() {
-            let oldest = first_recent.max(history.watchable());
+        // The previous pairs of a revision are older than that revision.
+        let visible = if previous {
+            state.first_visible_change(&author)
+        } else {
+            state.hidden_before(&author)
+        };
+        if from < visible {
+            let oldest = visible.max(history.watchable());
             return Err(RequestError::Store(StoreError::Compacted { oldest }));
         }
         if from < history.watchable() && !(resumed && history.retains(from)) {
@@ -219,7 +224,7 @@ impl Watches {
             account,
             author,
             next: Position::start_of(from),
-            first_recent,
+            first_recent: history.first_recent(),
             with_previous: previous,
             is_attributed: attributed,
             credit: credit.into(),
@@ -392,7 +397,8 @@ impl Watches {
         let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
             let check = |user: &Permissions| {
                 user.check_read(&cursor.keys.to_range())?;
-                if cursor.next.revision < cursor.first_recent { Err(Need::Root) } else { Ok(()) }
+                let visible = cursor.first_recent.min(state.hidden_before(&cursor.author));
+                if cursor.next.revision < visible { Err(Need::Root) } else { Ok(()) }
             };
             let error = ResponseBody::Error(state.require(&cursor.author, check).err()?.into());
             Some((id, state.explain(&cursor.author, check).map_or(error, ResponseBody::Denied)))

@@ -327,6 +327,8 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Leases(_)
             | ResponseBody::Usage(_)
             | ResponseBody::Log(_)
+            | ResponseBody::Changes(_)
+            | ResponseBody::Past(_)
             | ResponseBody::LeasedKeys(_)
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)

@@ -1,16 +1,16 @@
-//! Runs `export`, `import`, `revert`, `follow` and `scan --shallow` against a real cluster.
+//! Runs `export`, `import`, `revert`, `log --diff` and `scan --shallow` against a real cluster.
 
+use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 use std::{fs, iter};
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Put, Txn};
+use kvstore::client::{KeyRange, WatchOptions};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::require_program;
 use kvstore_testkit::setup::{
     ChildGuard, ProcessOutput, bootstrapped, eventually, kv, run, running,
 };
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::background::{Background, kv_command};
@@ -42,15 +42,16 @@ fn revert_previews_needs_consent_and_refuses_after_a_later_change() -> Result<()
         scan app/ --shallow --keys-only --limit 1 => 0 app/a$
         delete app/ --prefix --dry-run => 0 app/a$app/db/n$OK (dry run) count=2$
         delete app/ --prefix => 0 OK deleted=2$
-        revert 4 => 2 + app/a^one$+ app/db/n^5$2 to create, 0 to update, 0 to delete$
+        revert 4 => 2 + app/a$+ app/db/n$2 to create, 0 to update, 0 to delete$
         revert 4 --prefix app/db/ --dry-run => 0 + app/db/n^5$1 to create, 0 to update, 0 to delete$OK (dry run)$
-        revert 4 --yes => 0 + app/a^one$+ app/db/n^5$2 to create, 0 to update, 0 to delete$OK revision=5$
+        revert 4 --yes => 0 + app/a$+ app/db/n$2 to create, 0 to update, 0 to delete$OK revision=5$
         revert 4 --yes => 1
         revert 6 --yes => 4
         add app/db/n 1 => 0 6$
         put app/new x => 0 OK$
         put app/lock x --ttl 1h => 0 OK$
-        revert --prefix app/ --to 5 --yes => 0 ~ app/db/n^6 -> 5^(the number falls)$- app/new^x$! app/lock^left alone: it has or had a lease$0 to create, 1 to update, 1 to delete$OK revision=9$
+        revert 8 --yes => 1
+        revert --prefix app/ --to 5 --yes => 0 ~ app/db/n^(the number falls)$- app/new$! app/lock^left alone: it has or had a lease$0 to create, 1 to update, 1 to delete$OK revision=9 left_out=1$
         scan app/ => 0 app/a^one$app/db/n^5$app/lock^x$
         ",
     )
@@ -90,7 +91,7 @@ fn import_of_an_export_changes_nothing_in_any_encoding() -> Result<()> {
         fs::write(&file, bytes)?;
         let from_file = kv(&cluster, 0, &format!("import app/ {} --prune", file.display()))?;
         for ended in [from_file, piped(&cluster, "import app/ - --prune", bytes)?] {
-            ensure!(ended.text().ends_with("OK (nothing to change)\n"), "{ended:?}");
+            ensure!(ended.text().contains("OK (nothing to change)"), "{ended:?}");
         }
     }
     ensure!(client.get("app/text")?.revision == revision);
@@ -113,7 +114,7 @@ fn import_of_a_wrong_file_names_the_problem_and_changes_nothing() -> Result<()> 
         ("{}", "at least one key"),
         (r#"{"app/b": "1", "web/a": "2"}"#, r#""web/a" is not under the prefix "app/""#),
         ("{\"app/b\": \"1\",\n\"app/b\": \"2\"}", "a second time at line 2"),
-        (r#"{"app/b": 1}"#, "expected a string at line 1"),
+        (r#"{"app/b": [1]}"#, "put it in quotes at line 1"),
     ] {
         let ended = piped(&cluster, "import app/ --prune --yes", input)?;
         ensure!(ended.status == 2 && ended.stderr.contains(problem), "{ended:?}");
@@ -190,58 +191,78 @@ fn delete_promises_no_undo_for_leased_keys_or_beyond_the_limit_of_the_history() 
 }
 
 #[test]
-fn follow_runs_once_for_each_batch_of_changes_through_a_failover_and_retries() -> Result<()> {
-    let (mut cluster, leader) = running(3)?;
-    let client = cluster.client()?;
-    // Each run prints its input on one line, and exits with the status that the test then gives it.
-    let status = cluster.directory().join("status");
-    let script = r#"tr -d ' \n"'; echo
-        until [ -s "$0" ]; do kill -0 $PPID || exit; sleep 0.01; done
-        code=$(cat "$0"); rm "$0"; exit "$code""#;
-    let mut command = kv_command(&cluster, leader, &["follow", "app/", "--", "sh", "-c", script]);
-    command.arg(&status);
-    let mut follow = Background::start(command)?;
-    follow.expect("{}")?;
-    fs::write(&status, "0")?;
-
-    client.txn(Txn::default().then(Put::new("app/a", "1")).then(Put::new("app/b", "1")))?;
-    follow.expect("{app/a:1,app/b:1}")?;
-    fs::write(&status, "7")?;
-    follow.expect_on_stderr("exit status: 7")?;
-    follow.expect("{app/a:1,app/b:1}")?;
-    fs::write(&status, "0")?;
-
-    cluster.signal(leader, Signal::KILL)?;
-    cluster.wait_for_exit(leader)?;
-    let lease = client.grant_lease(100 * TIMEOUT)?.value;
-    client.put_with_lease("app/a", "2", lease)?;
-    follow.expect("{app/a:2,app/b:1}")?;
-    // This change happens during a run.
-    client.delete("app/b")?;
-    fs::write(&status, "0")?;
-    follow.expect("{app/a:2}")?;
-    fs::write(&status, "0")?;
-    client.delete("app/a")?;
-    follow.expect("{}")
-}
-
-#[test]
-fn command_of_follow_may_ignore_more_input_than_a_pipe_holds() -> Result<()> {
+fn relative_file_goes_to_another_prefix_and_the_log_shows_the_difference() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let client = cluster.client()?;
-    client.put("app/large", vec![b'x'; 1 << 20])?;
-    let follow = Background::kv(&cluster, 0, "follow app/ -- echo ran")?;
-    follow.expect("ran")?;
-    client.put("app/small", "x")?;
-    follow.expect("ran")
-}
-
-#[test]
-fn follow_exits_with_the_reader_of_its_output() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    let mut command = kv_command(&cluster, 0, &["follow", "app/", "--", "cat"]);
-    let mut follow = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
-    drop(follow.0.stdout.take());
-    ensure!(eventually("follow exits", || follow.0.try_wait().ok().flatten())?.success());
+    let file = r#"{"workers": 8, "db": {"password": "secret"}}"#;
+    let applied = piped(&cluster, "import staging/ --relative --yes", file)?;
+    ensure!(applied.status == 0 && !applied.text().contains("secret"), "{applied:?}");
+    let exported = kv(&cluster, 0, "export staging/ --relative")?;
+    ensure!(exported.json() == json!({ "workers": "8", "db/password": "secret" }), "{exported:?}");
+    ensure!(piped(&cluster, "import live/ --relative --yes", &exported.stdout)?.status == 0);
+    for (words, input) in [("live", file), ("live/", r#"{"live/workers": 9}"#)] {
+        ensure!(piped(&cluster, &format!("import {words} --relative --yes"), input)?.status == 2);
+    }
+    cluster.client()?.put("live/workers", "9")?;
+    let log = kv(&cluster, 0, "log live/ --prefix --diff")?;
+    let lines = Vec::from_iter(
+        log.text().lines().filter_map(|line| line.strip_prefix("    ").map(str::to_owned)),
+    );
+    let expected = ["+ live/db/password\tsecret", "+ live/workers\t8", "~ live/workers\t8 -> 9"];
+    ensure!(lines == expected, "{log:?}");
     Ok(())
+}
+
+/// Promise: Import and revert.
+#[test]
+fn killed_revert_continues_after_its_source_has_left_the_history() -> Result<()> {
+    const KEYS: usize = 40_000;
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let file: Value = (0..KEYS).map(|n| (format!("app/{n}"), n)).collect();
+    ensure!(piped(&cluster, "import app/ --yes --split", file.to_string())?.status == 0);
+    let before = kv(&cluster, 0, "export app/")?.stdout;
+    let deleted = client.delete_range(KeyRange::prefix("app/"))?.revision.to_string();
+    let state = cluster.directory().join("state");
+    let revert = || {
+        let mut command = kv_command(&cluster, 0, &["revert", &deleted, "--yes", "--split"]);
+        command.env("XDG_STATE_HOME", &state);
+        command
+    };
+    let mut watcher = client.watch(KeyRange::prefix("app/"), WatchOptions::default())?;
+    let mut first = ChildGuard(revert().stdout(Stdio::null()).spawn()?);
+    watcher.next_timeout(TIMEOUT)?;
+    first.0.kill()?;
+    first.0.wait()?;
+    let saved = fs::read_dir(state.join("kvstore"))?.next().transpose()?;
+    // On a busy machine, the command can finish before it is killed.
+    if let Some(saved) = saved {
+        ensure!(saved.metadata()?.mode() & 0o077 == 0);
+        client.forget_history()?;
+        let second = run(revert(), b"")?;
+        ensure!(second.status == 0 && !saved.path().exists(), "{}", second.stderr);
+    }
+    ensure!(kv(&cluster, 0, "export app/")?.stdout == before);
+    Ok(())
+}
+
+/// Promise: The older history.
+#[test]
+fn forgotten_value_leaves_the_files_of_every_member_and_new_backups() -> Result<()> {
+    const SECRET: &str = "the-forgotten-password";
+    let (cluster, leader) = running(3)?;
+    let client = cluster.client()?;
+    client.put("app/password", SECRET)?;
+    let failed_cas =
+        || kv(&cluster, leader, "--client-id deploy --seq 1 cas app/password other new");
+    ensure!(failed_cas()?.status == 1);
+    client.put("app/password", "new")?;
+    client.forget_history()?;
+
+    let retry = failed_cas()?;
+    ensure!(retry.status > 1 && !format!("{retry:?}").contains(SECRET), "{retry:?}");
+    let backup = cluster.directory().join("backup");
+    ensure!(kv(&cluster, leader, &format!("backup {}", backup.display()))?.status == 0);
+    let mut search = Command::new("grep");
+    search.args(["-rqs", "-D", "skip", SECRET]).arg(cluster.directory());
+    eventually("no file has the value", || (search.status().ok()?.code() == Some(1)).then_some(()))
 }

@@ -2,17 +2,21 @@
 
 use std::io::Write;
 
+use crate::{Replacement, Revision};
 use bytes::Bytes;
+use kvstore_core::types::ClusterId;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::journal::{Journal, JournalRequest};
 use kvstore_protocol::client::load::LoadReports;
 use kvstore_protocol::client::users::Secret;
+use kvstore_protocol::client::{ChangePage, Event, KeyRange, LogCursor, LogPage, PastPage};
 use kvstore_protocol::client::{
     HistoryInfo, LeasedKeysPage, NodeStatus, Operation, Outcome, QuotaStatus, RequestBody,
     ResponseBody, Roster, SessionInfo, UsageCursor, UsagePage,
 };
 use kvstore_protocol::hello::MemberAddress;
 use kvstore_wire::entry::SnapshotId;
+use std::time::SystemTime;
 
 use super::Client;
 use crate::core::{Reply, Result};
@@ -79,6 +83,52 @@ pub trait Admin {
         let request = JournalRequest::ReadAs { name, password, caller: Caller::NONE };
         let take = part!(ResponseBody::Journal(journal) => journal);
         call(self.client(), RequestBody::Journal(request), take)
+    }
+
+    /// Returns the cluster that the client has reached, if it has.
+    fn cluster(&self) -> Option<ClusterId> {
+        self.client().0.cluster()
+    }
+
+    /// Returns one page of what [`Client::log`] returns.
+    fn log_page(
+        &self,
+        keys: &KeyRange,
+        since: Option<SystemTime>,
+        from: LogCursor,
+    ) -> Result<Reply<LogPage>> {
+        self.client().block_on(self.client().0.log_page(keys, since, from))
+    }
+
+    /// Returns the changes that `revision` has made to `keys`.
+    fn changes_of(&self, keys: &KeyRange, revision: Revision) -> Result<Vec<Event>> {
+        let (client, mut events) = (self.client(), Vec::new());
+        client
+            .block_on(client.0.visit_changes(keys.clone(), [revision; 2], |it| events.push(it)))?;
+        Ok(events)
+    }
+
+    /// Returns an empty page of the changes to `keys`, which says how far back the user may read.
+    fn first_change(&self, keys: &KeyRange) -> Result<ChangePage> {
+        let client = self.client();
+        Ok(client.block_on(client.0.change_page(keys, LogCursor::default(), Revision(0)))?.value)
+    }
+
+    /// Returns one page of `keys` as they were after `revision`, even if only the archive has it.
+    /// `from` is the `next` of the previous page.
+    fn past_page(
+        &self,
+        keys: KeyRange,
+        revision: Revision,
+        from: Option<Bytes>,
+    ) -> Result<PastPage> {
+        Ok(self.client().block_on(self.client().0.past_page(keys, revision, from))?.value)
+    }
+
+    /// Returns the changes that would give each key of `wanted` its value, or delete it. The keys must
+    /// ascend.
+    fn plan_values(&self, wanted: &[(Bytes, Option<Bytes>)]) -> Result<Reply<Replacement>> {
+        self.client().block_on(self.client().0.plan_values(wanted))
     }
 
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client

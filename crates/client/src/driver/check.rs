@@ -52,7 +52,9 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
             check_length("range bound", start.len(), MAX_BOUND_BYTES)
         }
-        RequestBody::Log { keys, .. } => check_keys(keys),
+        RequestBody::Log { keys, .. }
+        | RequestBody::Changes { keys, .. }
+        | RequestBody::Past { keys, .. } => check_keys(keys),
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
         | RequestBody::LeasedKeys { prefix, from } => {

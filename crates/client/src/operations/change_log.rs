@@ -1,13 +1,20 @@
-//! Reads who has changed a range of keys, and when.
+//! Reads who has changed a range of keys and when, what they have changed, and what the keys were.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use kvstore_core::time::millis;
 use kvstore_core::types::Revision;
-use kvstore_protocol::client::{KeyRange, LogCursor, LogEntry, LogPage, RequestBody, ResponseBody};
+use kvstore_protocol::client::{
+    ChangePage, Event, KeyRange, LogCursor, LogEntry, LogPage, PastPage, Range, RequestBody,
+    ResponseBody, StoreError,
+};
 
 use super::AsyncClient;
-use crate::core::{Reply, Result};
+use crate::core::{Error, Rejection, Reply, Result, WatchOptions};
+
+/// How long a read of the history waits for events before it asks for its watch's progress again.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
 /// The changes to a range of keys that the history has, from [`AsyncClient::log`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,12 +68,9 @@ impl AsyncClient {
     /// # Ok(()) }
     /// ```
     pub async fn log(&self, keys: KeyRange, since: Option<SystemTime>) -> Result<Reply<ChangeLog>> {
-        let elapsed = since.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-        let since_unix_ms = elapsed.map_or(0, millis);
         let (mut log, mut from, mut first) = (ChangeLog::default(), LogCursor::default(), None);
         loop {
-            let body = RequestBody::Log { keys: keys.clone(), since_unix_ms, from };
-            let reply = self.call(body, part!(ResponseBody::Log(page) => page)).await?;
+            let reply = self.log_page(&keys, since, from).await?;
             let header = first.get_or_insert_with(|| reply.header());
             let next = reply.value.next.filter(|next| next.revision <= header.revision);
             log.add(reply.value, header.revision);
@@ -76,6 +80,114 @@ impl AsyncClient {
             }
         }
     }
+
+    pub(crate) async fn log_page(
+        &self,
+        keys: &KeyRange,
+        since: Option<SystemTime>,
+        from: LogCursor,
+    ) -> Result<Reply<LogPage>> {
+        let elapsed = since.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let body =
+            RequestBody::Log { keys: keys.clone(), since_unix_ms: elapsed.map_or(0, millis), from };
+        self.call(body, part!(ResponseBody::Log(page) => page)).await
+    }
+
+    pub(crate) async fn change_page(
+        &self,
+        keys: &KeyRange,
+        from: LogCursor,
+        until: Revision,
+    ) -> Result<Reply<ChangePage>> {
+        let body = RequestBody::Changes { keys: keys.clone(), from, until };
+        self.call(body, part!(ResponseBody::Changes(page) => page)).await
+    }
+
+    /// Calls `visit` with each change that the revisions from `first` to `last` have made to `keys`.
+    pub(crate) async fn visit_changes(
+        &self,
+        keys: KeyRange,
+        [first, last]: [Revision; 2],
+        mut visit: impl FnMut(Event),
+    ) -> Result<()> {
+        let mut next = Some(LogCursor { revision: first, skip: 0 });
+        while let Some(from) = next {
+            let page = match self.change_page(&keys, from, last).await {
+                Err(Error::Rejected { reason: Rejection::Unsupported, .. }) => {
+                    return self.watch_changes(keys, from, last, visit).await;
+                }
+                result => result?.value,
+            };
+            if from.revision < page.oldest {
+                return Err(Error::Store(StoreError::Compacted { oldest: page.oldest }));
+            }
+            page.events.into_iter().for_each(&mut visit);
+            next = page.next;
+        }
+        Ok(())
+    }
+
+    /// Does the work of [`visit_changes`](Self::visit_changes) on a node of 0.6.
+    async fn watch_changes(
+        &self,
+        keys: KeyRange,
+        from: LogCursor,
+        last: Revision,
+        mut visit: impl FnMut(Event),
+    ) -> Result<()> {
+        if from.skip > 0 {
+            return Err(Rejection::Busy.error("another node has taken over within a revision"));
+        }
+        let options = WatchOptions::default().with_from(from.revision).with_previous(true);
+        let (mut watcher, mut pause) = (self.watch(keys, options).await?, Duration::ZERO);
+        while watcher.revision() < last {
+            match watcher.next_timeout(pause).await? {
+                Some(changes) if changes.revision > last => break,
+                Some(changes) => changes.events.into_iter().for_each(&mut visit),
+                // The remaining revisions may have changed only other keys, so that no event
+                // announces them.
+                None => {
+                    watcher.progress().await?;
+                    pause = CATCH_UP_PAUSE;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads one page of `keys` as they were after `revision`. `from` is the `next` of the previous
+    /// page.
+    pub(crate) async fn past_page(
+        &self,
+        mut keys: KeyRange,
+        revision: Revision,
+        from: Option<Bytes>,
+    ) -> Result<Reply<PastPage>> {
+        let continues = from.is_some();
+        keys.start = from.unwrap_or(keys.start);
+        let body = RequestBody::Past { keys: keys.clone(), revision, continues };
+        match self.call(body, part!(ResponseBody::Past(page) => page)).await {
+            Err(Error::Rejected { reason: Rejection::Unsupported, .. }) => {}
+            result => return result,
+        }
+        let (range, stale) = (Range::new(keys).with_revision(revision), false);
+        let body = if continues {
+            RequestBody::ResultPage { range, stale }
+        } else {
+            RequestBody::Range { range, stale }
+        };
+        Ok(self.call(body, part!(ResponseBody::Range(found) => found)).await?.map(|found| {
+            let mut page = PastPage::default();
+            page.next = found.pairs.last().filter(|_| found.more).map(|last| after(&last.key));
+            page.pairs = found.pairs;
+            page
+        }))
+    }
+}
+
+/// Returns the lowest key above `key`.
+pub(super) fn after(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
 }
 
 #[cfg(test)]

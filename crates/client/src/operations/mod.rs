@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant, millis};
-use kvstore_core::types::{ClientId, LeaseId};
+use kvstore_core::types::{ClientId, ClusterId, LeaseId};
 use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody};
 use kvstore_tls::Credential;
@@ -509,6 +509,11 @@ impl AsyncClient {
 
     async fn sleep_until(&self, until: Instant) {
         self.shared().wait(&[], until, |_| None::<()>).await;
+    }
+
+    /// Returns the cluster that this client has reached, if it has.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.instance.handle.cluster.get().map(|(cluster, _)| *cluster)
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {

@@ -1,8 +1,11 @@
 //! The arguments of the commands that export, import, revert and follow the keys with a prefix.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Args;
+
+use super::coordination::parse_duration;
 
 /// The options with which `revert` and `import` apply their changes.
 #[derive(Debug, Args)]
@@ -47,6 +50,9 @@ pub(crate) struct ExportArguments {
     /// Export the keys as they were at revision R
     #[arg(long, value_name = "R")]
     pub(crate) revision: Option<u64>,
+    /// Leave the prefix out of the keys, so that the file can be imported under another one
+    #[arg(long)]
+    pub(crate) relative: bool,
 }
 
 /// The arguments of `import`.
@@ -55,8 +61,11 @@ pub(crate) struct ImportArguments {
     /// The prefix with which all keys in the file start
     #[arg(allow_negative_numbers = true)]
     pub(crate) prefix: OsString,
-    /// A JSON object of strings, as `export` prints it; omit it or pass `-` to read standard input
+    /// A JSON object, or the output of `consul kv export`; omit it or pass `-` to read standard input
     pub(crate) file: Option<OsString>,
+    /// Put the prefix before each key of the file
+    #[arg(long)]
+    pub(crate) relative: bool,
     /// Also delete the keys under PREFIX that the file lacks
     #[arg(long)]
     pub(crate) prune: bool,
@@ -70,6 +79,12 @@ pub(crate) struct FollowArguments {
     /// The key prefix
     #[arg(allow_negative_numbers = true)]
     pub(crate) prefix: OsString,
+    /// Run the command even if no key has the prefix
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
+    /// The shortest time between the starts of two runs
+    #[arg(long, value_name = "D", default_value = "1s", value_parser = parse_duration)]
+    pub(crate) interval: Duration,
     /// The program to run and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) program: Vec<OsString>,

@@ -20,6 +20,9 @@ pub(crate) struct LogArguments {
     /// Omit older changes. WHEN is an age such as 2h, or a time in UTC such as 03:12
     #[arg(long, value_name = "WHEN", value_parser = since::parse)]
     pub(crate) since: Option<u64>,
+    /// Also print the old and the new value of each key that a revision has changed
+    #[arg(long)]
+    pub(crate) diff: bool,
 }
 
 /// The arguments of `history`. Each change is one write, so they exclude each other.
@@ -27,8 +30,8 @@ pub(crate) struct LogArguments {
 pub(crate) struct HistoryArguments {
     /// First set how long a revision is kept after the next one, such as 1h [initially auto]
     ///
-    /// `auto` keeps ten minutes for every user. For the role root, it keeps up to 30 days while the
-    /// history is below 32 MiB and an eighth of the quota.
+    /// `auto` keeps ten minutes, and up to 30 days while the history is small. Changes to keys without
+    /// a lease can be undone for longer than others.
     #[arg(long, value_name = "D", value_parser = max_age, group = "change")]
     pub(crate) max_age: Option<MaxAge>,
     /// First limit the history to N bytes. With `unlimited`, as initially, only the quota limits it

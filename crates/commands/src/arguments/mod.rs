@@ -208,20 +208,21 @@ pub(crate) enum ClientCommand {
     Export(ExportArguments),
     /// Write the keys of a JSON file as one revision
     ///
-    /// Prints the difference, and asks before it applies it. Skips the keys that are unchanged, and
-    /// those that have a lease. Exits with 1 if one of the keys to write has changed meanwhile.
+    /// Prints the difference, and asks before it applies it. Exits with 1, and changes nothing, if one
+    /// of the file's keys has a lease, or if another client has changed the keys meanwhile.
     Import(ImportArguments),
     /// Undo a revision, or put a prefix back to an earlier one
     ///
     /// Prints the difference, and asks before it applies it as one new revision. Skips the keys
-    /// that have or had a lease. Exits with 1 if one of the keys to write has changed meanwhile.
+    /// that have or had a lease. Exits with 1 if another client has changed the keys meanwhile.
     #[command(override_usage = "kv_client revert REVISION [--prefix PREFIX] [OPTIONS]\n       \
                                 kv_client revert --prefix PREFIX --to REVISION [OPTIONS]")]
     Revert(RevertArguments),
     /// Run a command now, and after each change under a prefix
     ///
     /// Its standard input has the keys as `export` prints them, and also those with a lease. Runs
-    /// never overlap, and a failed one is retried.
+    /// never overlap, and a failed one is retried. It is not run if its input is the same as before, or
+    /// is empty without --allow-empty, unless only keys with a lease have vanished.
     Follow(FollowArguments),
     /// Run a transaction
     ///
@@ -275,7 +276,8 @@ pub(crate) enum ClientCommand {
     /// Print who changed a key, and when
     ///
     /// Prints each revision in the history that changed KEY, oldest first. Times are in UTC. Needs
-    /// read permission for the keys. Only the role root sees the older part of the history.
+    /// read permission for the keys. Older changes are shown from the user's last new password, role
+    /// or grant on.
     Log(LogArguments),
     /// Drop the history below a revision
     Compact {

@@ -233,7 +233,7 @@ impl Runner<'_> {
 
 /// Makes this process exit once the program that reads its output has closed the pipe. A command
 /// that waits for changes would otherwise notice that only at its next line, which may never come.
-pub(super) fn exit_with_reader() -> Result<(), Error> {
+fn exit_with_reader() -> Result<(), Error> {
     let started = thread::Builder::new().name("reader".into()).spawn(|| {
         if stdout().wait_for_hang_up() {
             process::exit(DONE.into());

@@ -1,52 +1,83 @@
 //! `follow`, which runs a command whenever the keys with a prefix have changed.
 
 use std::ffi::OsString;
-use std::io::{self, BufWriter};
-use std::process::{Command, ExitStatus, Stdio};
-use std::thread;
+use std::io::{self, BufWriter, Seek};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
+use std::{process, thread};
 
-use kvstore_cli::print_error;
-use kvstore_client::MirrorSnapshot;
+use kvstore_cli::{print_error, shell_word};
+use kvstore_client::{Error, LeaseId, MirrorSnapshot};
+use kvstore_process::resources::ignores_signal;
+use kvstore_process::{pid_one, stdout};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
-use super::Runner;
 use super::contact::{CHECK_INTERVAL, Contact};
-use super::coordination::exit_with_reader;
+use super::{DONE, Runner};
 use crate::arguments::configuration::FollowArguments;
+use crate::lock::{Run, nameless_file, reap_adopted};
 use crate::{Failure, export_file};
 
 /// The pause before a failed run is repeated. It doubles with each further failure.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// How long a run may take before it is reported. It is reported again whenever that time doubles.
+const REPORT_RUN_AFTER: Duration = Duration::from_secs(10);
+/// How long the command may run on once `follow` must exit, and how long it then has until SIGKILL.
+const TIME_TO_FINISH: Duration = Duration::from_secs(5);
+const TIME_TO_CLEAN_UP: Duration = Duration::from_secs(1);
 
 impl Runner<'_> {
     /// Runs the command with the latest keys, until the mirror fails. A mirror shows only whole
     /// revisions and skips those that it has passed, so all changes during a run cause one more.
     pub(super) fn follow(&mut self, arguments: &FollowArguments) -> Result<u8, Failure> {
-        let mirror = self.client.mirror(self.settings.name(&arguments.prefix)?)?;
-        exit_with_reader()?;
+        let prefix = self.settings.name(&arguments.prefix)?;
+        let exit = Exit::start().map_err(|it| Error::out_of_resources("start a thread", &it))?;
+        let mirror = self.client.mirror(&prefix)?;
         let (mut contact, mut pause) = (Contact::default(), FIRST_RETRY_PAUSE);
+        let (mut installed, mut may_be_empty) = (None::<MirrorSnapshot>, false);
+        let mut next_start = None::<Instant>;
         loop {
+            thread::sleep(
+                next_start.map_or_default(|at| at.saturating_duration_since(Instant::now())),
+            );
             let seen = mirror.snapshot()?;
-            let problem = match run(&arguments.program, seen.clone()) {
-                Ok(status) if status.success() => None,
-                Ok(status) => Some(status.to_string()),
-                Err(error) => Some(error.to_string()),
-            };
-            let retry_at = problem.is_some().then(|| Instant::now() + pause);
-            if let Some(problem) = problem {
+            let (is_empty, mut retry_at) = (seen.pairs().len() == 0, None);
+            if !is_empty {
+                may_be_empty = seen.pairs().all(|pair| pair.lease != LeaseId::NONE);
+            }
+            if is_empty && !may_be_empty && !arguments.allow_empty {
                 print_error(format_args!(
-                    "kv_client: {} failed for revision {} ({problem}); retrying in {} s, or after \
-                     the next change",
-                    arguments.program[0].display(),
-                    seen.revision(),
-                    pause.as_secs()
+                    "kv_client: no key starts with {} at revision {}, so the command was not run; \
+                     add --allow-empty to run it anyway",
+                    shell_word(&prefix),
+                    seen.revision()
                 ));
-                pause = (2 * pause).min(MAX_RETRY_PAUSE);
-            } else {
-                pause = FIRST_RETRY_PAUSE;
+            } else if !installed.as_ref().is_some_and(|last| is_same_input(last, &seen)) {
+                // The run at the start does not delay the first change.
+                let interval = next_start.map_or_default(|_| arguments.interval);
+                next_start = Some(Instant::now() + interval);
+                let problem = match exit.defer(|| run(&arguments.program, &seen, &exit)) {
+                    Ok(0) => None,
+                    Ok(status) => Some(format!("exit status: {status}")),
+                    Err(error) => Some(error.to_string()),
+                };
+                installed = problem.is_none().then(|| seen.clone());
+                if let Some(problem) = problem {
+                    print_error(format_args!(
+                        "kv_client: {} failed for revision {} ({problem}); retrying in {} s, or \
+                         after the next change",
+                        arguments.program[0].display(),
+                        seen.revision(),
+                        pause.as_secs()
+                    ));
+                    retry_at = Some(Instant::now() + pause);
+                }
+                pause = retry_at.map_or(FIRST_RETRY_PAUSE, |_| (2 * pause).min(MAX_RETRY_PAUSE));
             }
             while mirror.wait_for_change(&seen, CHECK_INTERVAL)?.is_none() {
+                reap_adopted();
                 contact.update(Instant::now(), mirror.is_connected());
                 if retry_at.is_some_and(|at| at <= Instant::now()) {
                     break;
@@ -56,15 +87,93 @@ impl Runner<'_> {
     }
 }
 
-/// Runs `program` with `keys` on its standard input, and waits until it has exited.
-fn run(program: &[OsString], keys: MirrorSnapshot) -> io::Result<ExitStatus> {
-    let (input, pipe) = io::pipe()?;
-    // The command may ignore its input, or leave it to a daemon that never reads it. So nothing
-    // waits for this thread, and a closed pipe is no error.
-    thread::Builder::new().name("input".into()).spawn(move || -> io::Result<()> {
-        let (mut writer, mut out) = (export_file::Writer::default(), BufWriter::new(pipe));
-        keys.pairs().try_for_each(|pair| writer.pair(&mut out, pair))?;
-        writer.finish(&mut out)
-    })?;
-    Command::new(&program[0]).args(&program[1..]).stdin(Stdio::from(input)).status()
+fn is_same_input(one: &MirrorSnapshot, other: &MirrorSnapshot) -> bool {
+    one.pairs().len() == other.pairs().len()
+        && one.pairs().zip(other.pairs()).all(|(a, b)| a.key == b.key && a.value == b.value)
+}
+
+/// Runs `program` with `keys` on its standard input, and returns its status. The input is a complete
+/// file, because a pipe would end early if this process died.
+fn run(program: &[OsString], keys: &MirrorSnapshot, exit: &Exit) -> io::Result<u8> {
+    let (mut writer, mut out) = (export_file::Writer::default(), BufWriter::new(nameless_file()?));
+    keys.pairs().try_for_each(|pair| writer.pair(&mut out, pair))?;
+    writer.finish(&mut out)?;
+    out.rewind()?;
+    let mut run = Run::start(program, out.into_inner()?)?;
+    let (began, mut report_after, name) = (Instant::now(), REPORT_RUN_AFTER, program[0].display());
+    loop {
+        let status = run.wait(CHECK_INTERVAL)?;
+        if let Some(signal) = run.typed_signal() {
+            exit.request(Some(signal.as_raw()));
+        }
+        if let Some(status) = status {
+            return Ok(status);
+        }
+        if exit.requested.get().is_some_and(|(at, _)| at.elapsed() >= TIME_TO_FINISH) {
+            run.end(TIME_TO_CLEAN_UP);
+            let seconds = TIME_TO_FINISH.as_secs();
+            print_error(format_args!(
+                "kv_client: ended {name}, which did not finish within {seconds} s"
+            ));
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        if began.elapsed() >= report_after {
+            print_error(format_args!(
+                "kv_client: {name} has been running for {} s with revision {}; later changes wait \
+                 for it",
+                report_after.as_secs(),
+                keys.revision()
+            ));
+            report_after *= 2;
+        }
+    }
+}
+
+/// Ends this process after a signal, or once the reader of its output has gone, but not during a run.
+#[derive(Default)]
+struct Exit {
+    /// When the exit was first requested, and by which signal.
+    requested: OnceLock<(Instant, Option<i32>)>,
+    running: Mutex<()>,
+}
+
+impl Exit {
+    fn start() -> io::Result<Arc<Self>> {
+        // A handler would undo `nohup`. But it must undo an ignored SIGCHLD, which would make the
+        // kernel discard the status of each child.
+        let ending = [SIGHUP, SIGINT, SIGTERM].into_iter().filter(|it| !ignores_signal(*it));
+        let mut signals = Signals::new(ending.chain([SIGCHLD]))?;
+        pid_one::stop_exiting_on_signal();
+        let exit = Arc::new(Self::default());
+        let (on_signal, on_hang_up) = (Arc::clone(&exit), Arc::clone(&exit));
+        thread::Builder::new().name("signals".into()).spawn(move || {
+            on_signal.request(signals.forever().find(|signal| *signal != SIGCHLD));
+            on_signal.defer(|| ());
+        })?;
+        thread::Builder::new().name("reader".into()).spawn(move || {
+            if stdout().wait_for_hang_up() {
+                on_hang_up.request(None);
+                on_hang_up.defer(|| ());
+            }
+        })?;
+        Ok(exit)
+    }
+
+    fn request(&self, signal: Option<i32>) {
+        _ = self.requested.set((Instant::now(), signal));
+    }
+
+    /// Runs `work`, and exits before or after it if that was requested.
+    fn defer<T>(&self, work: impl FnOnce() -> T) -> T {
+        let exit_if_requested = || match self.requested.get() {
+            Some((_, Some(signal))) => pid_one::terminate(*signal),
+            Some((_, None)) => process::exit(DONE.into()),
+            None => {}
+        };
+        let _running = self.running.lock();
+        exit_if_requested();
+        let result = work();
+        exit_if_requested();
+        result
+    }
 }

@@ -21,7 +21,7 @@ use coordination::is_closed;
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
 use kvstore_client::unstable::Admin;
 use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply};
+use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply, StoreError};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
 use kvstore_protocol::client::{KeyRange, MemberChange, Operation, Outcome, Range};
@@ -85,6 +85,12 @@ pub(crate) fn run(
     }
     let mut runner = Runner { settings, options: &options, client, output };
     let result = runner.run(command);
+    if let Err(
+        Failure::Client(Error::Store(StoreError::Compacted { .. })) | Failure::BeyondHistory { .. },
+    ) = &result
+    {
+        runner.explain_compaction(command);
+    }
     if let Err(Failure::Client(error) | Failure::Preparation { error, .. }) = &result
         && matches!(
             error,

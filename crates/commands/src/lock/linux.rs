@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 pub(super) use rustix::process::set_parent_process_death_signal;
 use rustix::process::{Pid, RawPid, WaitId, WaitIdOptions, getpid, set_child_subreaper, waitid};
@@ -24,6 +25,11 @@ const QUICK_SEARCH_IDS: usize = 1 << 15;
 /// file.
 pub(super) fn this_program() -> io::Result<PathBuf> {
     Ok("/proc/self/exe".into())
+}
+
+/// Creates a file without a name. It is in memory, because a container's disk may be read-only.
+pub(crate) fn nameless_file() -> io::Result<fs::File> {
+    Ok(memfd_create("input", MemfdFlags::CLOEXEC)?.into())
 }
 
 /// Makes this process the parent of each descendant whose parent exits.

@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, test_kill_process_group, waitid};
+pub(crate) use tempfile::tempfile as nameless_file;
 
 use super::job::Process;
 

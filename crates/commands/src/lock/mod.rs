@@ -11,13 +11,14 @@
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 //!
 //! Every descendant is ended if the lock is lost. [`Leftovers`] says what happens to those that
-//! outlive the command while the lock is held.
+//! outlive the command while the lock is held. A [`Run`] is a job without a lock.
 
 mod group;
 mod job;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(target_os = "macos", path = "macos.rs")]
 mod platform;
+mod run;
 mod schedule;
 mod supervisor;
 mod terminal;
@@ -34,9 +35,12 @@ use kvstore_cli::{print_error, shell_word, with_hint};
 use kvstore_client::{Client, Deadline, Error, Lock, LockLoss};
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
+pub(crate) use platform::nameless_file;
+pub(crate) use run::Run;
 use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
 use signal_hook::iterator::Signals;
 use supervisor::Ending;
+pub(crate) use watchdog::reap_adopted;
 
 use crate::Failure;
 

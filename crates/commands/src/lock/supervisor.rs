@@ -1,7 +1,7 @@
 //! Runs the command while the lock is held, and ends it before the lease can expire.
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
@@ -59,8 +59,12 @@ pub(super) fn run(
     program: &[OsString],
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
-    let watchdog = Watchdog::start(program, lock.token(), claim.leftovers == Leftovers::Awaited)?;
-    let terminal = Terminal::open(watchdog.group);
+    let has_descriptor = claim.leftovers == Leftovers::Awaited;
+    let watchdog = Watchdog::start(program, io::stdin(), Some(lock.token()), has_descriptor)?;
+    // In a pipeline or a script's background job, another process in the group of `kv_client` may be
+    // using the terminal.
+    let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
+    let terminal = Terminal::open(watchdog.group, is_interactive);
     let Some(schedule) = Schedule::first(lock, claim.ttl) else {
         return Ok(Ending::Lost(loss_reason(lock), None));
     };

@@ -9,7 +9,7 @@
 //! command has exited, the witness also shows when its remaining descendants are stopped.
 
 use std::fs::File;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitCode, Stdio};
 
@@ -39,10 +39,8 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    pub(super) fn open(command: Group) -> Self {
-        // In a pipeline or a script's background job, another process in the group of `kv_client`
-        // may be using the terminal. The command then gets it only when it tries to use it.
-        let is_wanted = io::stdin().is_terminal() && io::stdout().is_terminal();
+    /// Unless the terminal `is_wanted`, the command gets it only when it tries to use it.
+    pub(super) fn open(command: Group, is_wanted: bool) -> Self {
         Self { device: File::open("/dev/tty").ok(), command, is_wanted, witness: None }
     }
 

@@ -14,6 +14,8 @@ mod replacement;
 mod top;
 mod users;
 
+pub(crate) use change_log::LogPrinter;
+
 pub(crate) use notes::print_notes;
 
 use std::borrow::Cow;

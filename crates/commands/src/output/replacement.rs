@@ -12,11 +12,12 @@ const CONTEXT_BYTES: usize = 20;
 
 impl Output {
     /// Prints one line for each change and for each key that is left alone, and flushes them.
-    pub(crate) fn preview(&mut self, plan: &Replacement) -> io::Result<()> {
+    /// JSON always has the values.
+    pub(crate) fn preview(&mut self, plan: &Replacement, has_values: bool) -> io::Result<()> {
         for change in &plan.changes {
             let (key, old, new) = (&change.key, change.old.as_deref(), change.new.as_deref());
             if !self.json {
-                writeln!(self.out, "{}", change_line(key, old, new))?;
+                writeln!(self.out, "{}", change_line(key, old, new, has_values))?;
                 continue;
             }
             let kind = if new.is_some() { "put" } else { "delete" };
@@ -66,7 +67,10 @@ impl Output {
             1 => format!("OK revision={}", reply.revision),
             _ => format!("OK revision={} transactions={transactions}", reply.revision),
         };
-        self.print_result(reply, more, words)
+        match plan.leased.len() {
+            0 => self.print_result(reply, more, words),
+            count => self.print_result(reply, more, format!("{words} left_out={count}")),
+        }
     }
 }
 
@@ -78,7 +82,12 @@ fn counts(plan: &Replacement) -> [usize; 3] {
     [created, plan.changes.len() - created - deleted, deleted]
 }
 
-fn change_line(key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
+pub(super) fn change_line(
+    key: &[u8],
+    old: Option<&[u8]>,
+    new: Option<&[u8]>,
+    has_values: bool,
+) -> String {
     let (sign, values) = match (old, new) {
         (Some(old), Some(new)) => {
             let shared = old.iter().zip(new).take_while(|(old, new)| old == new).count();
@@ -89,7 +98,8 @@ fn change_line(key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         (None, new) => ('+', sized_excerpt(new.unwrap_or_default(), 0)),
     };
     let mark = if falls(old, new) { "\t(the number falls)" } else { "" };
-    format!("{sign} {}\t{values}{mark}", scan_field(key))
+    let values = if has_values { format!("\t{values}") } else { String::new() };
+    format!("{sign} {}{values}{mark}", scan_field(key))
 }
 
 /// Formats the [`excerpt`] of `value`, with the value's size if that is only a part of it.
@@ -114,7 +124,7 @@ mod tests {
     use super::*;
 
     fn line(old: Option<&str>, new: Option<&str>) -> String {
-        change_line(b"k", old.map(str::as_bytes), new.map(str::as_bytes))
+        change_line(b"k", old.map(str::as_bytes), new.map(str::as_bytes), true)
     }
 
     #[test]

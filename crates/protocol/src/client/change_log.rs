@@ -1,5 +1,5 @@
 //! The time and the user that the history records for a revision, and the pages in which a
-//! client reads that.
+//! client reads the past in order to show or undo it.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvstore_core::types::Revision;
 use kvstore_wire::layout::{UpTo, layout};
 
-use super::range::ITEM_BYTES;
+use super::range::{Event, ITEM_BYTES, KeyValue};
 use crate::limited_fields::Key;
 
 /// The time and the cause of a revision. The default stands for a revision from before cluster
@@ -103,6 +103,33 @@ pub struct LogPage {
     pub next: Option<LogCursor>,
 }
 
+/// One page of the response to [`RequestBody::Changes`](super::RequestBody::Changes).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChangePage {
+    /// The first revision whose changes the user may read. The page starts no earlier.
+    pub oldest: Revision,
+    /// Whether the role `root` could read earlier changes.
+    pub is_limited: bool,
+    /// The changes with their previous pairs, oldest first. In the archive, a pair with a lease has
+    /// lost its value. The list may be empty even if further pages follow.
+    pub events: Vec<Event>,
+    /// The start of the next page, or `None` if this is the last one.
+    pub next: Option<LogCursor>,
+}
+
+/// One page of the response to [`RequestBody::Past`](super::RequestBody::Past).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PastPage {
+    /// The pairs, in the order of their keys. Those with a lease may be missing, or may have lost
+    /// their values. The list may be empty even if further pages follow.
+    pub pairs: Vec<KeyValue>,
+    /// The first key of the next page, or `None` if this is the last one.
+    pub next: Option<Bytes>,
+}
+
+layout! { struct ChangePage { oldest, is_limited, events, next } }
+layout! { struct PastPage { pairs, next: Option<Key> } }
 layout! { struct Attribution { unix_ms, actor } }
 layout! { enum Actor "actor" { 0 => Unknown, 1 => User(name), 2 => LeaseEnd } }
 layout! {

@@ -30,7 +30,7 @@ mod store_error;
 mod txn;
 pub mod users;
 
-pub use change_log::{Actor, Attribution, LogCursor, LogEntry, LogPage};
+pub use change_log::{Actor, Attribution, ChangePage, LogCursor, LogEntry, LogPage, PastPage};
 pub use command::{
     Command, MAX_MISMATCH_BYTES, NAMED_SESSIONS_ADVICE, Operation, Outcome, SESSION_GRACE,
     SESSION_LIFETIME, SESSION_WINDOW, StorageLimits, Write,

@@ -74,7 +74,7 @@ pub enum Subject<'a> {
     Txn(&'a Txn),
     /// A new watch of these keys.
     Watch(&'a KeyRange),
-    /// One page of the changes to these keys.
+    /// One page of the changes to these keys, or of their past.
     Log(&'a KeyRange),
     /// A lease, and the key from which to list its keys, if any.
     Lease(&'a LeaseId, &'a Option<Bytes>),
@@ -147,7 +147,9 @@ impl RequestBody {
             R::Read { txn, stale: false } => (Any, Read, &[Limitable], Txn(txn)),
             R::Read { txn, stale: true } => (Given, Stale, &[Limitable], Txn(txn)),
             R::Watch { keys, .. } => (Any, Read, &[], Watch(keys)),
-            R::Log { keys, .. } => (Any, Read, &[], Log(keys)),
+            R::Log { keys, .. } | R::Changes { keys, .. } | R::Past { keys, .. } => {
+                (Any, Read, &[], Log(keys))
+            }
             R::WatchCredit { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::CancelWatch { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::WatchProgress => (Any, Now, &[Unjoined], Status),
@@ -220,6 +222,8 @@ impl RequestBody {
             Self::Usage { .. } => matches!(response, Usage(_)),
             Self::LeasedKeys { .. } => matches!(response, LeasedKeys(_)),
             Self::Log { .. } => matches!(response, Log(_)),
+            Self::Changes { .. } => matches!(response, Changes(_)),
+            Self::Past { .. } => matches!(response, Past(_)),
             Self::Status => matches!(response, Status(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),

@@ -232,6 +232,25 @@ pub enum RequestBody {
         /// Where the page starts.
         from: LogCursor,
     },
+    /// Reads one page of the changes to a key range, including those in the archive.
+    Changes {
+        /// The keys whose changes to read.
+        keys: KeyRange,
+        /// Where the page starts.
+        from: LogCursor,
+        /// The last revision to read.
+        until: Revision,
+    },
+    /// Reads one page of a key range as it was, even if only the archive reaches that far back.
+    /// Unlike a [`Range`](Self::Range), it is never too expensive.
+    Past {
+        /// The keys to read.
+        keys: KeyRange,
+        /// The revision after which they are read.
+        revision: Revision,
+        /// Whether this follows an earlier page, as a [`ResultPage`](Self::ResultPage) does.
+        continues: bool,
+    },
     /// Lets the node send more events of a watch. It gets no response.
     WatchCredit {
         /// The id of the `Watch` request.
@@ -366,6 +385,8 @@ impl RequestBody {
             RequestBody::Range { range: Range { keys, .. }, .. }
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Log { keys, .. }
+            | RequestBody::Changes { keys, .. }
+            | RequestBody::Past { keys, .. }
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
@@ -458,5 +479,7 @@ layout! {
         44 => Journal(request),
         45 => Log { keys, since_unix_ms, from },
         46 => ExportAs { step, name, password, caller },
+        47 => Changes { keys, from, until },
+        48 => Past { keys, revision, continues },
     }
 }

@@ -7,7 +7,7 @@ use kvstore_wire::cluster_version::Release;
 use kvstore_wire::entry::SnapshotId;
 use kvstore_wire::layout::{Displayed, UpTo, formats, layout, to_bytes};
 
-use super::change_log::{Attribution, LogEntry, LogPage};
+use super::change_log::{Attribution, ChangePage, LogEntry, LogPage, PastPage};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::inspection::{LeasedKeysPage, UsagePage};
@@ -157,6 +157,10 @@ pub enum ResponseBody {
     },
     /// One page of the changes to a key range.
     Log(LogPage),
+    /// One page of the changes to a key range.
+    Changes(ChangePage),
+    /// One page of a key range as it was.
+    Past(PastPage),
     /// The progress of all watches of this connection. The node sends it on request, and with id 0
     /// about every 100 ms. It never overtakes events.
     WatchProgress {
@@ -374,6 +378,12 @@ impl ResponseBody {
             ResponseBody::Log(page) => {
                 ITEM_BYTES + page.entries.iter().map(LogEntry::payload_bytes).sum::<usize>()
             }
+            ResponseBody::Changes(page) => {
+                ITEM_BYTES + page.events.iter().map(Event::payload_bytes).sum::<usize>()
+            }
+            ResponseBody::Past(page) => {
+                ITEM_BYTES + page.pairs.iter().map(super::KeyValue::payload_bytes).sum::<usize>()
+            }
             _ => ITEM_BYTES,
         }
     }
@@ -415,6 +425,8 @@ layout! {
         37 => AttributedEvents { events, complete, attributions },
         38 => Log(page),
         #[since(7)] 39 => Denied(explanation: Line),
+        40 => Changes(page),
+        41 => Past(page),
     }
 }
 

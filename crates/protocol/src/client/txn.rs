@@ -208,6 +208,16 @@ impl Compare {
         Self::new(KeyRange::key(key), relation, CompareTarget::Mod(revision))
     }
 
+    /// Creates the condition that none of `keys` has changed after `revision`, apart from those that
+    /// had a lease both before and after their change.
+    ///
+    /// It needs cluster version 0.7. The transaction fails if the history no longer reaches back to
+    /// `revision`, or has too many later changes to examine.
+    #[must_use]
+    pub fn unchanged(keys: KeyRange, revision: Revision) -> Self {
+        Self::new(keys, Relation::Equal, CompareTarget::Unchanged(revision))
+    }
+
     /// Creates a condition on the lease of `key`, which is [`LeaseId::NONE`] if the key is absent.
     #[must_use]
     pub fn lease(key: impl Into<Bytes>, relation: Relation, lease: LeaseId) -> Self {
@@ -259,6 +269,10 @@ pub enum CompareTarget {
     Lease(LeaseId),
     /// The value, as a decimal number.
     Number(i64),
+    /// No field, but whether a key without a lease has changed after this revision. That includes a
+    /// key that has gained or lost its lease. [`Relation::NotEqual`] requires such a change, and any
+    /// other relation requires none.
+    Unchanged(Revision),
 }
 
 layout! {
@@ -269,6 +283,7 @@ layout! {
         3 => Mod(revision),
         4 => Lease(lease),
         #[since(6)] 5 => Number(number),
+        #[since(7)] 6 => Unchanged(revision),
     }
 }
 

@@ -5,7 +5,7 @@
 //! neighbouring changes of the same key.
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
 use kvstore_protocol::client::{Actor, Attribution, Event, EventKind, KeyRange, RangeEnd};
 
 use crate::store::{KeyValues, Leaf, Pair, Span, shrink};
@@ -140,6 +140,11 @@ impl<'a> Change<'a> {
     pub fn attribution(&self) -> Attribution {
         let actor = self.chunk.actors[usize::from(self.mark.actor)].clone();
         Attribution { unix_ms: self.mark.unix_ms, actor }
+    }
+
+    /// Returns whether the key had no lease before the change, or has none after it.
+    pub(crate) fn is_permanent(&self) -> bool {
+        self.previous().into_iter().chain(self.pair()).any(|pair| pair.lease == LeaseId::NONE)
     }
 
     /// Returns the timestamp of the change's log entry.

@@ -10,7 +10,8 @@
 //! reading them.
 //!
 //! An *automatic* history does not compact a revision that reaches the age limit. The revision
-//! moves into the *older part*, which only the role `root` may read, and which has its own limits.
+//! moves into the *older part*, which has its own limits, and which a user may read only from its last
+//! new permission on. What that part drops for its size goes to the [archive](super::archive).
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -29,7 +30,7 @@ pub const DEFAULT_HISTORY_AGE_MS: u64 = 10 * 60 * 1000;
 
 /// The limits on the older part of an automatic history. It is dropped beyond this age, and while
 /// the whole history exceeds this size or the quota divided by this number.
-const OLDER_AGE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+pub(super) const OLDER_AGE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 const OLDER_BYTES: u64 = 32 << 20;
 const OLDER_QUOTA_DIVISOR: u64 = 8;
 
@@ -73,6 +74,8 @@ pub struct History {
     /// The oldest revision that is not in the older part, or 0 if there has been no such part. It
     /// stays if the history stops being automatic, so that nothing becomes readable again.
     pub(crate) recent: Revision,
+    /// Whether a long value counts towards the size even before it is replaced.
+    pub(super) counts_new_values: bool,
     /// The sums over all changes ever appended.
     appended: Sums,
     // The remaining fields are local: they are in neither snapshots nor the digest.
@@ -99,6 +102,15 @@ impl Default for HistoryLimits {
     fn default() -> Self {
         Self { max_bytes: u64::MAX, max_age_ms: DEFAULT_HISTORY_AGE_MS, is_automatic: false }
     }
+}
+
+/// The changes that the older part has dropped for its size. They are still retained.
+pub(super) struct Overflow {
+    /// What [`History::compacted`] was before.
+    pub(super) compacted: Revision,
+    /// The first dropped revision, and the one after the last.
+    pub(super) first: Revision,
+    pub(super) end: Revision,
 }
 
 /// Where a history starts.
@@ -131,6 +143,7 @@ impl History {
             open: 0,
             limits,
             recent: Revision(0),
+            counts_new_values: false,
             appended: Sums::default(),
             retained: start,
             forgotten: Revision(0),
@@ -395,7 +408,7 @@ impl History {
 
     /// Returns the revision that was current just before `time`, or `None` if the history has no
     /// change from before that time.
-    fn current_before(&self, time: ClusterTime) -> Option<Revision> {
+    pub(super) fn current_before(&self, time: ClusterTime) -> Option<Revision> {
         let revision = self.search(self.oldest(), |revision| {
             self.mark(revision.next()).is_none_or(|next| next.timestamp >= time)
         });
@@ -463,12 +476,20 @@ impl History {
         chunk.run_start = run_start;
         let attribution = (nth == 0).then_some(&self.attribution);
         self.appended.bytes += change_bytes([previous, new], attribution);
+        if let Some(new) = new.filter(|new| self.counts_new_values && new.shared.is_some()) {
+            self.appended.bytes += new.value.len() as u64;
+        }
         let hashes = pairs.map(|pair| pair.map(|hashed| hashed.hash));
         let [previous, new] = hashes.map(Option::unwrap_or_default);
         chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
         let hash = Self::hash_change(position, timestamp, hashes);
         let attributed = attribution.map_or(0, |it| Self::hash_attribution(revision, it));
         self.appended.digest = before.digest.wrapping_add(hash).wrapping_add(attributed);
+    }
+
+    /// Declares that no change up to `newest` is missing, after they have been appended.
+    pub(super) fn extend_to(&mut self, newest: Revision) {
+        self.newest = newest;
     }
 
     /// Sets the age limit, or makes the history automatic if `max_age_ms` is `None`.
@@ -486,8 +507,14 @@ impl History {
     }
 
     /// Compacts the revisions that exceed the size limit or `free_bytes`, and those that are too old
-    /// at the cluster time `now`. The size of the older part depends on `quota_bytes`.
-    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, quota_bytes: u64) {
+    /// at the cluster time `now`. The size of the older part depends on `quota_bytes`. Returns what
+    /// that part has dropped for its size.
+    pub(super) fn trim(
+        &mut self,
+        now: ClusterTime,
+        free_bytes: u64,
+        quota_bytes: u64,
+    ) -> Option<Overflow> {
         let HistoryLimits { max_bytes, max_age_ms, is_automatic } = self.limits;
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
@@ -508,11 +535,14 @@ impl History {
             }
         }
         let older_bytes = OLDER_BYTES.min(quota_bytes / OLDER_QUOTA_DIVISOR);
+        let mut overflow = None;
         if is_automatic && self.compacted() < self.recent && self.bytes() > older_bytes {
+            let Start { compacted, watchable: first, .. } = self.start;
             match self.oldest_within(older_bytes - older_bytes / SLACK_DIVISOR) {
                 first if first > self.recent => self.compact(self.recent),
                 first => self.start_at(first),
             }
+            overflow = Some(Overflow { compacted, first, end: self.watchable() });
         }
         if self.bytes() > max_bytes {
             let first = self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR);
@@ -522,10 +552,11 @@ impl History {
                 self.start_at(first);
             }
         }
+        overflow
     }
 
     /// Drops the changes before `first`, however large the changes of that revision are.
-    fn start_at(&mut self, first: Revision) {
+    pub(super) fn start_at(&mut self, first: Revision) {
         self.start = Start { compacted: first, watchable: first, dropped: self.sums_before(first) };
     }
 

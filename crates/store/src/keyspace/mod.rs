@@ -1,10 +1,12 @@
 //! The keys together with their history. Every change to a key goes through [`Keyspace`], so the
 //! two always agree.
 
+mod archive;
 mod chunk;
 mod history;
 mod view;
 
+pub(super) use archive::{ARCHIVE_VERSION, Archive};
 pub use chunk::{Candidate, Change};
 pub(super) use history::HistoryLimits;
 pub use history::{DEFAULT_HISTORY_AGE_MS, History};
@@ -25,12 +27,14 @@ use super::store::{Pair, Store};
 pub(super) struct Keyspace {
     pub(super) store: Store,
     pub(super) history: History,
+    pub(super) archive: Option<Box<Archive>>,
 }
 
 impl Default for Keyspace {
     fn default() -> Self {
         Self {
             store: Store::default(),
+            archive: None,
             history: History::new(
                 Revision(0),
                 Revision::FIRST,
@@ -125,8 +129,31 @@ impl Keyspace {
         page
     }
 
+    /// Enforces the limits of the history at the end of an entry, under the rules of the cluster
+    /// `version`.
+    pub(super) fn trim(
+        &mut self,
+        now: ClusterTime,
+        free_bytes: u64,
+        quota_bytes: u64,
+        version: u32,
+    ) {
+        let overflow = self.history.trim(now, free_bytes, quota_bytes);
+        let archive = self.archive.take();
+        if version >= ARCHIVE_VERSION && self.history.limits.is_automatic {
+            self.archive =
+                Archive::after_entry(archive, &self.history, overflow, (now, quota_bytes));
+        }
+    }
+
+    /// Returns the changes in the archive, if there is one.
+    pub(super) fn archived(&self) -> Option<&History> {
+        self.archive.as_ref().map(|archive| &archive.changes)
+    }
+
     /// Discards the history, and continues at `revision`.
     pub(super) fn restart_history(&mut self, revision: Revision) {
+        self.archive = None;
         self.history = History::new(revision, revision, revision, self.history.limits);
     }
 }

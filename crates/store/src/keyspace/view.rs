@@ -9,10 +9,11 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
+use bytes::Bytes;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
-    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget,
-    StoreError, StoreResult,
+    ITEM_BYTES, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, PastPage, Range, RangeEnd, RangeResult,
+    SortTarget, StoreError, StoreResult,
 };
 
 use super::Keyspace;
@@ -160,7 +161,7 @@ impl<'a> View<'a> {
         limits: PageLimits,
         budget: &mut Budget,
     ) -> StoreResult<RangeResult> {
-        let Keyspace { store, history } = self.keyspace;
+        let Keyspace { store, history, .. } = self.keyspace;
         let keys = &range.keys;
         let ranks = store.ranks(&range.keys);
         let is_unchanged = self.next > history.newest()
@@ -255,6 +256,47 @@ impl<'a> View<'a> {
             }
         }
         Ok(())
+    }
+}
+
+impl Keyspace {
+    /// Returns one page of `keys` as they were after `revision`, which the history must retain or the
+    /// archive must cover. Adds the work to `work_bytes`.
+    pub(crate) fn past_page(
+        &self,
+        keys: &KeyRange,
+        revision: Revision,
+        work_bytes: &mut u64,
+    ) -> PastPage {
+        let Self { store, history, .. } = self;
+        let next = revision.next();
+        let archived = self.archived().filter(|_| !history.retains(next));
+        let first_in_history = if archived.is_some() { history.watchable() } else { next };
+        let later = archived.into_iter().flat_map(|archived| archived.tails((next, 0)));
+        let replaced = later.chain(history.tails((first_in_history, 0))).flat_map(|tail| {
+            [Kind::Update, Kind::Delete]
+                .map(|kind| Box::new(tail.replaced(kind, keys, false)) as Source<'_>)
+        });
+        let current: Source<'_> = Box::new(store.ascending(store.ranks(keys)));
+        let (mut page, mut pairs) = (PastPage::default(), Vec::new());
+        let (mut last_key, mut bytes, mut examined) = (&[][..], 0, 0);
+        for pair in merge(replaced.chain([current]), false) {
+            let is_full = pairs.len() == MAX_SCAN_PAIRS as usize
+                || bytes >= MAX_SCAN_BYTES
+                || examined >= u64::from(MAX_SKIPPED_PAIRS) * EXAMINED_KEY_BYTES;
+            if is_full && pair.key != last_key {
+                page.next = Some(Bytes::copy_from_slice(pair.key));
+                break;
+            }
+            (last_key, examined) = (pair.key, examined + work_of_examining(pair.key.len()));
+            if pair.mod_revision < next {
+                bytes += pair.data_bytes();
+                pairs.push(pair);
+            }
+        }
+        *work_bytes += examined + bytes as u64;
+        page.pairs = Pair::to_key_values(pairs.iter().copied());
+        page
     }
 }
 

@@ -80,9 +80,9 @@ use capacity::Headroom;
 use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_core::types::{ClientId, ClusterTime, Revision};
 use kvstore_protocol::client::properties::Effect;
-use kvstore_protocol::client::{RequestError, ResourceUsage, SessionInfo, Write};
+use kvstore_protocol::client::{RequestError, ResourceUsage, SessionInfo, StoreError, Write};
 pub(super) use ledger::Sender;
 use ledger::{Holder, Holding, Ledger, Resource};
 pub use limits::{Quota, SessionLimits};
@@ -397,6 +397,16 @@ impl Sessions {
         let closed = self.ended.oldest().map(|id| self.limits.counted_from(id.born));
         let first = session.into_iter().chain(closed).min()?;
         Some(first.plus(self.limits.lifetime).plus(Duration::from_millis(1)))
+    }
+
+    /// Drops the values from all kept results. Their retries fail as compacted before `oldest`.
+    pub(super) fn forget_values(&mut self, oldest: Revision) {
+        for table in [&mut self.ephemeral, &mut self.named] {
+            let with_values = table.sessions.iter().filter(|session| session.has_value());
+            for client in Vec::from_iter(with_values.map(|session| session.client().clone())) {
+                table.change(&client, |it| it.forget_values(StoreError::Compacted { oldest }));
+            }
+        }
     }
 
     /// Returns the named sessions, sorted by name.

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kvstore_core::types::{ClientId, ClusterTime, Revision, Sequence};
-use kvstore_protocol::client::{Operation, SessionInfo, Write};
+use kvstore_protocol::client::{Operation, SessionInfo, StoreError, Write};
 use kvstore_wire::layout::{layout, put, take, to_bytes};
 use kvstore_wire::{DecodeResult, Reader, Writer};
 
@@ -274,9 +274,27 @@ impl SessionState {
             self.floor = self.floor.max(record.sequence.next());
         }
     }
+
+    /// Returns whether a kept result has a value of the store.
+    pub(super) fn has_value(&self) -> bool {
+        self.records.iter().any(WriteRecord::has_value)
+    }
+
+    /// Replaces each result that has a value by `error`. Those writes have changed nothing.
+    pub(super) fn forget_values(&mut self, error: StoreError) {
+        for record in self.records.iter_mut().filter(|record| record.has_value()) {
+            self.records_totals.subtract(record.totals());
+            record.receipt.summary = Summary::Failed(error);
+            self.records_totals.add(record.totals());
+        }
+    }
 }
 
 impl WriteRecord {
+    fn has_value(&self) -> bool {
+        matches!(self.receipt.summary, Summary::Mismatch { current: Some(_), .. })
+    }
+
     fn totals(&self) -> Totals {
         let Receipt { revision, summary } = &self.receipt;
         let hash = Hash64::new(RECORD_DOMAIN)

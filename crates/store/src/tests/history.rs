@@ -5,7 +5,8 @@ use std::assert_matches;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::users::{Access, Grant, ROOT, Secret, UserChange, UserCommand};
 use kvstore_protocol::client::{
-    Actor, DeleteRange, KeyRange, LogCursor, LogEntry, Op, Put, RangeEnd, StoreError, UsageCursor,
+    Actor, Compare, DeleteRange, KeyRange, LogCursor, LogEntry, Op, Put, RangeEnd, StoreError,
+    UsageCursor,
 };
 
 use super::backups::through_etcd_snapshot;
@@ -43,7 +44,7 @@ impl World {
         let keys = KeyRange { start: "\0".into(), end: RangeEnd::Unbounded };
         let grant = Grant { keys, access: Access::ReadWrite };
         for change in [
-            UserChange::AddUser("alice".into(), None),
+            UserChange::AddUser("alice".into(), Some(Secret::new("old"))),
             UserChange::AddRole("all".into()),
             UserChange::Grant("all".into(), grant),
             UserChange::GrantRole { user: "alice".into(), role: "all".into() },
@@ -226,7 +227,7 @@ fn automatic_history_keeps_ten_minutes_of_any_size_and_more_within_an_eighth_of_
 
 /// Promise: The older history.
 #[test]
-fn older_part_is_compacted_for_every_user_but_root() {
+fn older_part_is_compacted_for_every_user_but_root_at_version_6() {
     let mut world = World::new(6);
     world.run(ROOT, set("gone", "secret"));
     world.run(ROOT, Operation::Delete { key: "gone".into() });
@@ -256,7 +257,7 @@ fn older_part_is_compacted_for_every_user_but_root() {
         assert_eq!(usage.segments.is_empty(), error.is_some());
         assert_eq!(state.history_for(&author).oldest == Revision(6), error.is_some());
     }
-    assert_eq!(world.revisions("alice", 0), [6]);
+    assert_eq!(world.revisions("alice", 0), [0; 0]);
     assert_eq!(world.revisions(ROOT, 0), [2, 3, 4, 5, 6]);
     assert_matches!(world.write("alice", replacing), Outcome::Outline(_));
     let writing = Operation::Txn(past.then(Put::new("copy", "")));
@@ -300,4 +301,145 @@ fn forgetting_drops_the_values_that_a_compaction_keeps_even_if_a_reader_holds_th
     assert!(!world.state().changes().retains(Revision(3)));
     world.driver.restart();
     assert_eq!(world.state().get(b"k"), Some("public".into()));
+}
+
+impl World {
+    fn change_users(&mut self, change: UserChange) {
+        assert_eq!(self.run(ROOT, Operation::ChangeUsers(Box::new(change))), Outcome::Done);
+    }
+
+    /// Returns the permanent pairs under `app/` after `revision`.
+    fn past(&self, revision: Revision) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let page = self.state().past_page(&KeyRange::prefix("app/"), revision, false, &mut 0)?;
+        let permanent = page.pairs.into_iter().filter(|pair| pair.lease == LeaseId::NONE);
+        Ok(permanent.map(|pair| (pair.key, pair.value)).collect())
+    }
+
+    /// Counts `calls` on a key with a lease, as a rate limit does, and lets `millis` pass.
+    fn limit_rate(&mut self, calls: u64, millis: u64) {
+        let id = LeaseId(self.state().revision().0 as i64);
+        self.run(ROOT, Operation::grant_lease(id, 60_000));
+        for call in 0..calls {
+            let put = Put::new("app/calls", call.to_string()).with_lease(id);
+            self.run(ROOT, Operation::Txn(Txn::default().then(put)));
+        }
+        self.run(ROOT, Operation::revoke_lease(id));
+        self.pass(millis);
+    }
+}
+
+/// Promise: The older history.
+#[test]
+fn archive_keeps_the_settings_while_keys_with_leases_fill_the_history() {
+    let mut world = World::new(7);
+    let limits = StorageLimits { quota_bytes: 800_000, ..StorageLimits::NONE };
+    world.apply(Command::SetStorageLimits(limits));
+    let mut days = Vec::new();
+    for day in 0..7 {
+        world.run(ROOT, set("app/day", day.to_string()));
+        world.run(ROOT, set(format!("app/long/{}", day % 2), vec![day; 2_000]));
+        days.push((world.state().revision(), world.past(world.state().revision())));
+        world.limit_rate(1_500, DAY_MS);
+        let digest = world.state().digest();
+        world.driver.restart();
+        assert_eq!(world.state().digest(), digest);
+    }
+    let first = days[0].0;
+    assert!(world.state().oldest_revision() > days[6].0);
+    for (revision, expected) in &days {
+        assert_eq!(world.past(*revision), *expected);
+    }
+    assert_eq!(world.revisions("alice", 0)[..3], [2, 3, days[1].0.0 - 1]);
+    let past = Txn::default().then(Range { revision: first, ..get("app/day") });
+    let read = world.state().read_counted(&user(ROOT), &past, usize::MAX, &mut 0);
+    assert_matches!(read, Err(RequestError::Store(StoreError::Compacted { .. })));
+
+    let (state, revision) = (world.state().clone(), world.state().revision());
+    for operation in [Operation::ForgetHistory, Operation::Compact { revision }] {
+        world.run(ROOT, operation);
+        assert_matches!(world.past(days[6].0), Err(StoreError::Compacted { .. }));
+        world.driver.state = state.clone();
+    }
+    world.pass(25 * DAY_MS);
+    assert_matches!(world.past(first), Err(StoreError::Compacted { .. }));
+    assert_eq!(world.past(days[6].0), days[6].1);
+}
+
+#[test]
+#[ignore = "slow: `make check-all` runs it"]
+fn first_import_can_be_read_after_a_week_of_a_hundred_calls_a_second() {
+    let mut world = World::new(7);
+    world.run(ROOT, set("app/day", "before"));
+    world.run(ROOT, set("app/day", "first"));
+    (0..7 * 24 * 60).for_each(|_| world.limit_rate(6_000, MINUTE_MS));
+    assert_eq!(world.past(Revision(2)), Ok(vec![("app/day".into(), "before".into())]));
+}
+
+/// Promise: The older history.
+#[test]
+fn user_reads_the_older_changes_since_its_last_new_password_role_or_grant() {
+    let grant = Grant { keys: KeyRange::prefix("more/"), access: Access::Read };
+    for change in [
+        UserChange::SetPassword("alice".into(), Secret::new("new")),
+        UserChange::GrantRole { user: "alice".into(), role: "other".into() },
+        UserChange::Grant("all".into(), grant.clone()),
+    ] {
+        let mut world = World::new(6);
+        world.change_users(UserChange::AddRole("other".into()));
+        world.run(ROOT, set("k", "before version 7"));
+        world.configure(7);
+        world.run(ROOT, set("k", "first"));
+        world.change_users(UserChange::Grant("other".into(), grant.clone()));
+        world.pass(DAY_MS);
+        assert_eq!(world.revisions("alice", 0), [3]);
+        world.change_users(change);
+        world.run(ROOT, set("k", "second"));
+        world.pass(DAY_MS);
+        world.driver.restart();
+        assert_eq!(world.revisions("alice", 0), [4]);
+        assert_eq!(world.revisions(ROOT, 0), [2, 3, 4]);
+    }
+}
+
+/// Promise: The older history.
+#[test]
+fn new_user_of_a_quiet_store_does_not_see_what_the_last_revision_has_deleted() {
+    for days in [1, 60] {
+        let mut world = World::new(7);
+        world.run(ROOT, set("k", "secret"));
+        world.run(ROOT, Operation::Delete { key: "k".into() });
+        world.pass(days * DAY_MS);
+        world.change_users(UserChange::AddUser("bob".into(), None));
+        world.change_users(UserChange::GrantRole { user: "bob".into(), role: "all".into() });
+        let all = (LogCursor::default(), Revision(3));
+        let page =
+            world.state().change_page(&user("bob"), &KeyRange::key("k"), all, &mut 0).unwrap();
+        assert_eq!((page.events, page.is_limited), (Vec::new(), true), "after {days} days");
+    }
+}
+
+#[test]
+fn unchanged_range_ignores_only_other_keys_and_those_that_keep_a_lease() {
+    let leased =
+        |key| Operation::Txn(Txn::default().then(Put::new(key, "").with_lease(LeaseId(1))));
+    for (operation, holds) in [
+        (set("web/a", ""), true),
+        (leased("app/lock"), true),
+        (leased("app/new"), true),
+        (Operation::revoke_lease(LeaseId(1)), true),
+        (leased("app/a"), false),
+        (set("app/lock", ""), false),
+        (set("app/new", ""), false),
+        (Operation::Delete { key: "app/a".into() }, false),
+    ] {
+        let mut world = World::new(7);
+        world.run(ROOT, Operation::grant_lease(LeaseId(1), 1_000));
+        world.run(ROOT, leased("app/lock"));
+        world.run(ROOT, set("app/a", ""));
+        let unchanged = Compare::unchanged(KeyRange::prefix("app/"), world.state().revision());
+        world.run(ROOT, operation.clone());
+        let txn = Txn::default().when(unchanged).then(Put::new("done", ""));
+        let Outcome::Txn(result) = world.run("alice", Operation::Txn(txn)) else { panic!() };
+        assert_eq!(result.succeeded, holds, "{operation:?}");
+    }
 }

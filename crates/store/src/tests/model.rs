@@ -224,7 +224,9 @@ fn holds(compare: &Compare, pairs: &Pairs) -> bool {
             CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
             CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
             CompareTarget::Lease(lease) => pair.lease.cmp(lease),
-            CompareTarget::Number(_) => unreachable!("no action compares numbers"),
+            CompareTarget::Number(_) | CompareTarget::Unchanged(_) => {
+                unreachable!("no action has this condition")
+            }
         };
         matches!(
             (compare.relation, order),

@@ -259,6 +259,18 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
                 RequestBody::Log { keys: keys.clone(), since_unix_ms: 0, from: Default::default() },
                 reads,
             ),
+            (
+                RequestBody::Changes {
+                    keys: keys.clone(),
+                    from: Default::default(),
+                    until: Revision(1),
+                },
+                reads,
+            ),
+            (
+                RequestBody::Past { keys: keys.clone(), revision: Revision(1), continues: true },
+                reads,
+            ),
             (RequestBody::Range { range: get(key), stale: false }, reads),
             (RequestBody::ResultPage { range: get(key), stale: false }, reads),
             (RequestBody::Read { txn: Txn::default().otherwise(get(key)), stale: false }, reads),

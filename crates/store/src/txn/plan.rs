@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
+    Compare, CompareTarget, KeyRange, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
 };
 use kvstore_wire::MAX_VALUE_BYTES;
 use smallvec::SmallVec;
@@ -185,6 +185,11 @@ impl Planner<'_> {
     fn holds(&mut self, compare: &Compare) -> StoreResult<bool> {
         let store = &self.keyspace.store;
         let keys = &compare.keys;
+        if let CompareTarget::Unchanged(revision) = compare.target {
+            return Ok(
+                self.has_changed(keys, revision)? == (compare.relation == Relation::NotEqual)
+            );
+        }
         let is_single = keys.end == RangeEnd::Single;
         // Counting the keys first saves comparing each with the ends of the range.
         let count = if is_single { 1 } else { store.ranks(keys).len() };
@@ -203,6 +208,19 @@ impl Planner<'_> {
         Ok(!is_empty
             || !matches!(compare.target, CompareTarget::Value(_))
                 && holds_for(compare, Pair { value: b"0", ..Pair::default() })?)
+    }
+
+    /// Returns whether one of `keys` that has no lease has changed after `revision`. It examines every
+    /// later change, because the cost of a search would depend on how this node has packed them.
+    fn has_changed(&mut self, keys: &KeyRange, revision: Revision) -> StoreResult<bool> {
+        self.keyspace.at(revision.max(Revision::FIRST), self.plan.budget.oldest)?;
+        for change in self.keyspace.history.since(revision.next(), 0) {
+            self.plan.budget.examine(change.key().len())?;
+            if keys.contains(change.key()) && change.is_permanent() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn put(&mut self, put: &Put) -> StoreResult {
@@ -252,6 +270,7 @@ fn holds_for(compare: &Compare, pair: Pair<'_>) -> StoreResult<bool> {
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+        CompareTarget::Unchanged(_) => unreachable!("the history decides this condition"),
         CompareTarget::Number(operand) => {
             number::parse(pair.value).map_err(|_| StoreError::NotANumber)?.cmp(operand)
         }

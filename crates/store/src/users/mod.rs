@@ -14,7 +14,7 @@ mod tokens;
 use std::sync::Arc;
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::ClusterTime;
+use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::users::{
     AuthError, Author, ROOT, Revocation, Secret, UserChange, UserCommand, UserQuery, UserReport,
 };
@@ -94,6 +94,7 @@ impl Users {
     /// tokens and the table's revision.
     pub fn permissions_digest(&self) -> u64 {
         let mut content = Content { revision: 1, ..self.table.content.clone() };
+        content.entitled_at.clear();
         for user in content.users.values_mut() {
             user.hash = None;
         }
@@ -128,7 +129,7 @@ impl Users {
 
     /// Responds to a query that `author` is permitted to make.
     pub fn report(&self, author: &Author, query: &UserQuery) -> Result<UserReport, AuthError> {
-        let Content { is_enabled, revision, users, roles, revocations } = &self.table.content;
+        let Content { is_enabled, revision, users, roles, revocations, .. } = &self.table.content;
         Ok(match query {
             UserQuery::Switch => {
                 UserReport::Switch { is_enabled: *is_enabled, revision: *revision }
@@ -148,6 +149,20 @@ impl Users {
                 UserReport::Revocations(revocations.clone())
             }
         })
+    }
+
+    /// Returns the store's revision when `author` last got a new password, role or grant, if that
+    /// is known.
+    pub(super) fn entitled_at(&self, author: &Author) -> Option<Revision> {
+        self.table.content.entitled_at.get(self.name_of(author).ok()??).copied()
+    }
+
+    /// Counts every user's permissions from `revision` on, or records nothing if it is `None`.
+    pub(super) fn entitle_all(&mut self, revision: Option<Revision>) {
+        let mut content = self.table.content.clone();
+        let entries = content.users.keys().filter_map(|name| Some((name.clone(), revision?)));
+        content.entitled_at = entries.collect();
+        self.table = Arc::new(Table::new(content));
     }
 
     /// Replaces the table. Ends the tokens of users that were deleted or whose password changed,

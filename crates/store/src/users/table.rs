@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kvstore_core::types::Revision;
 use kvstore_core::types::account::certificate_id;
 use kvstore_protocol::client::users::{
     Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Revocation, Secret,
@@ -95,9 +96,11 @@ pub(crate) struct Content {
     pub(crate) users: BTreeMap<String, User>,
     pub(crate) roles: BTreeMap<String, Arc<Role>>,
     pub(crate) revocations: Vec<Revocation>,
+    /// The store's revision when each user last got a new password, role or grant.
+    pub(crate) entitled_at: BTreeMap<String, Revision>,
 }
 
-layout! { struct Content { is_enabled, revision, users, roles: Role; #[since(7)] revocations } }
+layout! { struct Content { is_enabled, revision, users, roles: Role; #[since(7)] revocations, #[since(7)] entitled_at } }
 
 impl Default for Content {
     fn default() -> Self {
@@ -107,6 +110,7 @@ impl Default for Content {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             revocations: Vec::new(),
+            entitled_at: BTreeMap::new(),
         }
     }
 }
@@ -166,11 +170,30 @@ impl Table {
         self.bytes as u64 * WORK_PER_BYTE
     }
 
-    /// Returns the table after `change`.
-    pub(crate) fn changed(&self, change: &UserChange) -> Result<Self, AuthError> {
+    /// Returns the table after `change`. Records the store's `revision`, if it is given, for the users
+    /// that gain from the change.
+    pub(crate) fn changed(
+        &self,
+        change: &UserChange,
+        revision: Option<Revision>,
+    ) -> Result<Self, AuthError> {
         let mut content = self.content.clone();
         if content.apply(change.clone())? {
             content.revision = content.revision.wrapping_add(1);
+        }
+        if let Some(revision) = revision {
+            let gains = |name: &String, user: &User| match change {
+                UserChange::AddUser(added, _) | UserChange::GrantRole { user: added, .. } => {
+                    added == name
+                }
+                UserChange::SetPassword(changed, _) => {
+                    changed == name && user.hash != self.content.users[name].hash
+                }
+                UserChange::Grant(role, _) => user.has_role(role),
+                _ => false,
+            };
+            let gaining = content.users.iter().filter(|(name, user)| gains(name, user));
+            content.entitled_at.extend(gaining.map(|(name, _)| (name.clone(), revision)));
         }
         let next = Self::new(content);
         if next.bytes > self.bytes && !next.is_within_limits() {
@@ -202,6 +225,7 @@ impl Content {
             UserChange::DeleteUser(name) => {
                 require(!self.is_protected(&name), AuthError::RootRequired)?;
                 self.users.remove(&name).ok_or(AuthError::UserNotFound)?;
+                self.entitled_at.remove(&name);
             }
             UserChange::SetPassword(name, new) => {
                 if let Some(hash) = &mut self.user(&name)?.hash {

@@ -1,7 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 
-use kvstore_client::{Bytes, Client, Error, KeyRange, LeaseId, Range, Replacement, Revision};
+use kvstore_client::{
+    Bytes, Client, Error, KeyChange, KeyRange, LeaseId, Range, Replacement, Revision,
+};
 use kvstore_test_cluster::TestCluster;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -57,43 +59,79 @@ impl Model {
 
     /// Returns what reaching `goal` must write, or `None` if it must be refused.
     fn writes_for(&self, goal: &Goal) -> Option<Writes> {
-        let mut writes = Writes::new();
+        let (mut writes, mut has_left_out) = (Writes::new(), false);
         for key in KEYS.map(Bytes::from) {
-            let is_under_prefix = key.starts_with(PREFIX.as_bytes());
             let mut current = self.now().get(&key).cloned();
             let wanted = match goal {
-                Goal::Import { pairs, prune }
-                    if pairs.contains_key(&key) || (*prune && is_under_prefix) =>
-                {
-                    pairs.get(&key).map(|value| (value.clone(), false, Revision(0)))
-                }
-                Goal::RevertTo(revision) if is_under_prefix => {
-                    self.at(*revision).get(&key).cloned()
-                }
                 Goal::Revert(revision) => {
                     let before = self.at(Revision(revision.0 - 1)).get(&key).cloned();
                     current = self.at(*revision).get(&key).cloned();
-                    if before == current || has_lease(before.as_ref()) {
+                    if before == current {
                         continue;
                     }
                     let mut later = self.0[revision.0 as usize..].iter();
-                    if !has_lease(current.as_ref())
-                        && later.any(|state| state.get(&key) != current.as_ref())
+                    let is_unchanged = later.all(|state| state.get(&key) == current.as_ref());
+                    let can_be_restored = before.is_some() && is_unchanged;
+                    if has_lease(before.as_ref()) || has_lease(current.as_ref()) && !can_be_restored
                     {
+                        has_left_out = true;
+                    } else if !is_unchanged {
                         return None;
+                    } else if has_lease(current.as_ref()) || value(&before) != value(&current) {
+                        writes.insert(key, value(&before));
                     }
-                    before
+                    continue;
                 }
-                _ => continue,
+                _ if !goal.covers(&key) => continue,
+                Goal::Import { pairs, .. } => match pairs.get(&key) {
+                    Some(_) if has_lease(current.as_ref()) => return None,
+                    wanted => wanted.map(|value| (value.clone(), false, Revision(0))),
+                },
+                Goal::RevertTo(revision) => self.at(*revision).get(&key).cloned(),
             };
             let is_leased = has_lease(current.as_ref()) || has_lease(wanted.as_ref());
-            let [old, new] = [current, wanted].map(|entry| entry.map(|(value, ..)| value));
-            if old != new && !is_leased {
-                writes.insert(key, new);
+            if value(&current) != value(&wanted) && !is_leased {
+                writes.insert(key, value(&wanted));
             }
         }
-        Some(writes)
+        // Only a revision with one key can have a lease here.
+        (!has_left_out).then_some(writes)
     }
+
+    /// Returns whether `writes`, which were planned for `goal` at `revision`, may still be applied.
+    fn is_current(&self, goal: &Goal, writes: &Writes, revision: Revision) -> bool {
+        let steps = self.0[revision.0 as usize - 1..].array_windows();
+        let has_changed = |[old, new]: &[State; 2]| {
+            KEYS.map(Bytes::from).iter().any(|key| {
+                let versions = [old.get(key), new.get(key)];
+                let is_permanent = versions.into_iter().flatten().any(|entry| !entry.1);
+                versions[0] != versions[1] && is_permanent && goal.covers(key)
+            })
+        };
+        writes.is_empty()
+            || writes.keys().all(|key| self.now().get(key) == self.at(revision).get(key))
+                && match goal {
+                    Goal::Import { pairs, prune: false } => {
+                        pairs.keys().all(|key| self.now().get(key) == self.at(revision).get(key))
+                    }
+                    _ => !steps.into_iter().any(has_changed),
+                }
+    }
+}
+
+impl Goal {
+    /// Returns whether the goal says what `key` must be, whatever its changes were.
+    fn covers(&self, key: &Bytes) -> bool {
+        match self {
+            Self::Import { pairs, prune: false } => pairs.contains_key(key),
+            Self::Import { .. } | Self::RevertTo(_) => key.starts_with(PREFIX.as_bytes()),
+            Self::Revert(_) => false,
+        }
+    }
+}
+
+fn value(entry: &Option<Entry>) -> Option<Bytes> {
+    entry.as_ref().map(|entry| entry.0.clone())
 }
 
 fn has_lease(entry: Option<&Entry>) -> bool {
@@ -145,6 +183,10 @@ fn plan(client: &Client, goal: &Goal) -> Result<Replacement, Error> {
     Ok(reply?.value)
 }
 
+fn writes_of(changes: &[KeyChange]) -> Writes {
+    changes.iter().map(|it| (it.key.clone(), it.new.clone())).collect()
+}
+
 fn stored(client: &Client) -> Result<(State, Revision), Error> {
     let reply = client.range(Range::new(KeyRange::prefix("")))?;
     let pairs = reply.value.pairs.into_iter();
@@ -176,27 +218,54 @@ fn compare_with_model(seed: u64, outcomes: &mut BTreeSet<&'static str>) -> TestR
     let client = first.with_timeout(LONG);
     let lease = other.grant_lease(60 * LONG)?.value;
     let (mut rng, mut model) = (StdRng::seed_from_u64(seed), Model(vec![State::new()]));
-    for step in 0..60 {
+    for step in 0..100 {
         interfere(&mut rng, &other, lease, &mut model)?;
         let goal = random_goal(&mut rng, model.revision());
         let place = format!("seed {seed}, step {step}, {goal:?}");
-        let planned = during_failover(&cluster, step % 30 == 10, || plan(&client, &goal));
+        let planned = during_failover(&cluster, step % 50 == 10, || plan(&client, &goal));
         let Some(writes) = model.writes_for(&goal) else {
             assert_eq!(planned.map_err(|error| error.code()), Err("mismatch"), "{place}");
             outcomes.insert("refused");
             continue;
         };
         let Replacement { changes, leased, .. } = planned?;
-        let found: Writes = changes.iter().map(|it| (it.key.clone(), it.new.clone())).collect();
-        assert_eq!(found, writes, "{place}");
+        assert_eq!(writes_of(&changes), writes, "{place}");
         if !leased.is_empty() {
             outcomes.insert("leased");
         }
 
-        let previewed = model.now().clone();
-        interfere(&mut rng, &other, lease, &mut model)?;
-        let is_current = writes.keys().all(|key| model.now().get(key) == previewed.get(key));
-        let result = during_failover(&cluster, step % 15 == 14, || client.replace(&changes));
+        let previewed = model.revision();
+        if rng.random_bool(0.3) {
+            // A second importer or reverter has made its plan at the same revision, and is faster.
+            let rival = random_goal(&mut rng, previewed);
+            if let Some(writes) = model.writes_for(&rival) {
+                other.replace(&plan(&other, &rival)?.changes)?;
+                model.apply(writes, false);
+            }
+        } else {
+            interfere(&mut rng, &other, lease, &mut model)?;
+        }
+        let is_current = model.is_current(&goal, &writes, previewed);
+        if is_current && changes.len() > 1 && rng.random_bool(0.3) {
+            // An interruption leaves the first part applied. A new plan must have exactly the rest.
+            let (first, rest) = changes.split_at(1);
+            client.replace(first)?;
+            model.apply(writes_of(first), false);
+            let resumed = match &goal {
+                Goal::Revert(revision) => {
+                    client.plan_revert("", *revision, true).map(|it| it.value)
+                }
+                _ => plan(&client, &goal),
+            };
+            let expected = match goal {
+                Goal::Revert(_) => Some(writes_of(rest)),
+                _ => model.writes_for(&goal),
+            };
+            assert_eq!(resumed.ok().map(|it| writes_of(&it.changes)), expected, "{place}");
+            outcomes.insert("interrupted");
+            continue;
+        }
+        let result = during_failover(&cluster, step % 25 == 14, || client.replace(&changes));
         let expected = if is_current { Ok(()) } else { Err("mismatch") };
         assert_eq!(result.map(drop).map_err(|error| error.code()), expected, "{place}");
         outcomes.insert(if is_current { "applied" } else { "overtaken" });
@@ -214,7 +283,10 @@ fn reverts_and_imports_match_a_model_through_failovers_and_beside_another_writer
     for seed in 0..3 {
         compare_with_model(seed, &mut outcomes)?;
     }
-    assert_eq!(Vec::from_iter(outcomes), ["applied", "leased", "overtaken", "refused"]);
+    assert_eq!(
+        Vec::from_iter(outcomes),
+        ["applied", "interrupted", "leased", "overtaken", "refused"]
+    );
     Ok(())
 }
 
@@ -245,7 +317,8 @@ fn six_thousand_keys_of_one_kib_are_imported_and_reverted_in_one_revision_each()
         client.replace(&client.plan_import(PREFIX, pairs(byte), prune)?.value.changes)?;
     }
     let undo = client.plan_revert("", Revision(3), false)?.value;
-    assert_eq!(undo, client.plan_revert_to(PREFIX, Revision(2))?.value);
+    let undo_to = client.plan_revert_to(PREFIX, Revision(2))?.value;
+    assert_eq!(writes_of(&undo.changes), writes_of(&undo_to.changes));
     assert_eq!((undo.changes.len(), client.replace(&undo.changes)?.revision), (6_000, Revision(4)));
     assert_eq!(client.plan_import(PREFIX, pairs(1), true)?.value, Replacement::default());
     Ok(())
@@ -274,10 +347,48 @@ fn revert_does_not_revive_the_key_of_an_ended_lease() -> TestResult {
     let lease = client.grant_lease(LONG)?.value;
     let held = client.put_with_lease("app/lock", "holder", lease)?.revision;
     client.revoke_lease(lease)?;
-    for plan in [client.plan_revert("", held.next(), false)?, client.plan_revert_to(PREFIX, held)?]
-    {
-        assert_eq!((plan.value.changes.len(), plan.value.leased), (0, vec!["app/lock".into()]));
+    assert_eq!(client.plan_revert("", held.next(), false).unwrap_err().code(), "mismatch");
+    let plan = client.plan_revert_to(PREFIX, held)?.value;
+    assert_eq!((plan.changes.len(), plan.leased), (0, vec!["app/lock".into()]));
+    Ok(())
+}
+
+#[test]
+fn import_with_more_unchanged_keys_than_a_transaction_holds_still_checks_them_all() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    let lease = client.grant_lease(LONG)?.value;
+    let file = |first: &'static str| {
+        (0..15_000).map(move |n| (format!("app/{n:05}"), if n == 0 { first } else { "v" }))
+    };
+    for part in client.plan_import(PREFIX, file("v"), false)?.value.parts() {
+        client.replace(part)?;
     }
+    for (prune, first) in [(false, "1"), (true, "2")] {
+        let overtaken = client.plan_import(PREFIX, file(first), prune)?.value.changes;
+        client.put("app/14999", "other")?;
+        assert_eq!(client.replace(&overtaken).unwrap_err().code(), "mismatch");
+        let changes = client.plan_import(PREFIX, file(first), prune)?.value.changes;
+        client.put_with_lease("app/1-lock", "holder", lease)?;
+        client.replace(&changes)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn prefix_without_its_slash_is_rejected_if_it_covers_a_folder_and_other_keys() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let client = cluster.client();
+    let is_rejected = |result: Result<_, Error>| {
+        result.is_err_and(|it| it.to_string().contains(r#"give "app/""#))
+    };
+    client.put("app-dev/colour", "red")?;
+    client.plan_import("app", [("app-dev/colour", "blue")], true)?;
+    assert!(is_rejected(client.plan_import("app", [("app/a", "1")], true)), "in the file");
+    let revision = client.put("app/a", "1")?.revision;
+    assert!(is_rejected(client.plan_import("app", [("app-dev/a", "1")], true)), "in the store");
+    client.delete("app/a")?;
+    assert!(is_rejected(client.plan_revert_to("app", revision)), "in the old revision");
     Ok(())
 }
 

@@ -139,6 +139,7 @@ fn compare(compare: &Compare) -> String {
         CompareTarget::Create(revision) => ("create", revision.to_string()),
         CompareTarget::Mod(revision) => ("mod", revision.to_string()),
         CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+        CompareTarget::Unchanged(revision) => ("unchanged", revision.to_string()),
         CompareTarget::Number(number) => ("number", number.to_string()),
     };
     let relation = match compare.relation {

@@ -863,7 +863,8 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     assert_eq!((segments, page.lease_bytes), (vec![&b"lock"[..]], 0));
 }
 
-/// Returns one node with authentication on, whose revisions 2 to 4 have written `app/k`.
+/// Returns one node with authentication on, whose revisions 2 to 4 have written `app/k`. The user
+/// has got its last role after those.
 fn closed_with_history() -> World {
     let disks = vec![Free::default()];
     disks[0].users.replace(options(None));
@@ -871,6 +872,8 @@ fn closed_with_history() -> World {
     for value in ["first", "second", "third"] {
         commit(&mut world, Operation::Put { key: "app/k".into(), value: value.into() });
     }
+    commit(&mut world, changing(UserChange::AddRole("later".into())));
+    commit(&mut world, grant_role("later"));
     world
 }
 
@@ -894,7 +897,7 @@ fn hidden() -> ResponseBody {
 
 /// Promise: The older history.
 #[test]
-fn only_root_reads_and_watches_the_older_part_of_the_history() {
+fn newer_user_neither_reads_nor_watches_the_older_part_of_the_history() {
     let mut world = closed_with_history();
     age_history(&mut world, |_| {});
     let watch = |from, previous, resumed| RequestBody::Watch {
@@ -914,11 +917,15 @@ fn only_root_reads_and_watches_the_older_part_of_the_history() {
     ] {
         assert_eq!(call(&mut world, 0, as_app(body)), hidden());
     }
+    // Events without their previous pairs would make a revert delete the keys.
+    let with_previous = call(&mut world, 0, as_app(watch(4, true, false)));
+    let compacted = StoreError::Compacted { oldest: Revision(5) };
+    assert_eq!(with_previous, ResponseBody::Error(RequestError::Store(compacted)));
     let read = call(&mut world, 0, as_root(RequestBody::Range { range, stale: false }));
     assert_matches!(read, ResponseBody::Range(page) if page.pairs[0].value == "second");
 
     let watches =
-        [(2, as_app(watch(4, true, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
+        [(2, as_app(watch(4, false, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
     for (id, request, oldest, count) in watches {
         world.ask(0, id, request);
         world.settle();
@@ -938,10 +945,15 @@ fn scan_without_root_continues_into_the_older_part_until_it_pauses() {
     let range = |revision| Range::new(KeyRange::key("app/k")).with_revision(Revision(revision));
     let page = |revision| RequestBody::ResultPage { range: range(revision), stale: true };
     let mut world = closed_with_history();
+    commit(&mut world, changing(UserChange::AddUser("other".into(), None)));
+    commit(&mut world, changing(UserChange::GrantRole { user: "other".into(), role: APP.into() }));
     age_history(&mut world, |world| {
         assert_matches!(call(world, 0, as_app(page(3))), ResponseBody::Range(_));
         assert_matches!(call(world, 0, as_root(page(2))), ResponseBody::Range(_));
     });
+    // The hold of one user opens nothing for another.
+    let other = Requester::user(Proof::Certificate("other".into()));
+    assert_eq!(call(&mut world, 0, by(other, page(3))), hidden());
     // Neither a new scan nor the revision that only root is scanning has become readable.
     for body in [RequestBody::Range { range: range(3), stale: false }, page(2)] {
         assert_eq!(call(&mut world, 0, as_app(body)), hidden());

@@ -15,6 +15,12 @@ pub(super) fn request() -> impl Strategy<Value = RequestBody> {
         (key(), any::<u64>(), log_cursor()).prop_map(|(key, since_unix_ms, from)| {
             RequestBody::Log { keys: KeyRange::key(key), since_unix_ms, from }
         }),
+        (key(), log_cursor(), any::<u64>()).prop_map(|(key, from, until)| {
+            RequestBody::Changes { keys: KeyRange::key(key), from, until: Revision(until) }
+        }),
+        (key(), any::<(u64, bool)>()).prop_map(|(key, (revision, continues))| {
+            RequestBody::Past { keys: KeyRange::key(key), revision: Revision(revision), continues }
+        }),
     ]
 }
 
@@ -38,6 +44,21 @@ pub(super) fn attributed_response() -> impl Strategy<Value = ResponseBody> {
                 ResponseBody::Log(LogPage { oldest, oldest_unix_ms, entries, next })
             }
         ),
+        (any::<(u64, bool)>(), option::of(log_cursor())).prop_map(
+            |((oldest, is_limited), next)| {
+                ResponseBody::Changes(ChangePage {
+                    oldest: Revision(oldest),
+                    is_limited,
+                    events: Vec::new(),
+                    next,
+                })
+            }
+        ),
+        option::of(key()).prop_map(|next| {
+            let mut page = PastPage::default();
+            page.next = next;
+            ResponseBody::Past(page)
+        }),
         vec(attribution(), 0..3).prop_map(|attributions| ResponseBody::AttributedEvents {
             events: Vec::new(),
             complete: Revision(1),

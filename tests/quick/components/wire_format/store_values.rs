@@ -71,6 +71,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         revision().prop_map(CompareTarget::Mod),
         lease().prop_map(CompareTarget::Lease),
         any::<i64>().prop_map(CompareTarget::Number),
+        revision().prop_map(CompareTarget::Unchanged),
     ];
     (keys(), relation, target)
         .prop_map(|(keys, relation, target)| Compare::new(keys, relation, target))

@@ -291,7 +291,9 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
-        CompareTarget::Number(_) => unreachable!("no simulated client compares numbers"),
+        CompareTarget::Number(_) | CompareTarget::Unchanged(_) => {
+            unreachable!("no simulated client has this condition")
+        }
     };
     matches!(
         (compare.relation, order),

@@ -10,7 +10,7 @@ mod process;
 
 use std::ffi::OsString;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
@@ -55,7 +55,8 @@ impl Watchdog {
     /// its group gets SIGCONT. If it `has_descriptor`, it inherits a [`descriptor`] that holds the lock.
     pub(super) fn start(
         program: &[OsString],
-        token: Revision,
+        stdin: impl AsFd,
+        token: Option<Revision>,
         has_descriptor: bool,
     ) -> io::Result<Self> {
         let inherited = if has_running_child() { children(Duration::MAX) } else { Vec::new() };
@@ -64,12 +65,12 @@ impl Watchdog {
         let mut command = Command::new(this_program()?);
         // A separate process group keeps a signal to the group of `kv_client` from the watchdog.
         command.arg0(NAME).process_group(0);
-        let process =
-            command.env(TOKEN_VARIABLE, token.to_string()).stdin(OwnedFd::from(theirs)).spawn()?;
+        command.envs(token.map(|token| (TOKEN_VARIABLE, token.to_string())));
+        let process = command.stdin(OwnedFd::from(theirs)).spawn()?;
         // Close the watchdog's end here, or the read below would not end if the watchdog exits.
         drop(command);
         let channel = Channel(ours);
-        channel.send_command(program, io::stdin())?;
+        channel.send_command(program, stdin)?;
         channel.send_has_descriptor(has_descriptor)?;
         let group =
             channel.receive_group().map_err(|_| io::Error::other("the watchdog has exited"))?;
@@ -100,6 +101,11 @@ impl Watchdog {
             }
         }
         latest
+    }
+
+    /// Waits up to `timeout` for the next report.
+    pub(super) fn wait(&self, timeout: Duration) {
+        self.channel.wait(timeout);
     }
 
     pub(super) fn is_running(&mut self) -> bool {
@@ -134,7 +140,12 @@ impl Drop for Watchdog {
         self.end_job(Duration::ZERO, Spared::Nothing);
         _ = self.process.kill();
         _ = self.process.wait();
-        // Reap the adopted zombies, because the first process of a container may never do so.
-        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        reap_adopted();
     }
+}
+
+/// Reaps the adopted orphans that have exited, because the first process of a container may never do
+/// so. No [`Watchdog`] may exist meanwhile.
+pub(crate) fn reap_adopted() {
+    while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }

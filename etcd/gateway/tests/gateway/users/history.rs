@@ -1,4 +1,4 @@
-//! Tests that the gateway shows the older part of an automatic history only to the role `root`.
+//! Tests that the gateway hides the older part of an automatic history from a newer user.
 
 use std::fs;
 
@@ -45,12 +45,12 @@ fn watch_from(session: &mut Session, start_revision: i64) -> Result<WatchRespons
 }
 
 #[test]
-fn older_part_of_the_history_is_compacted_for_every_user_but_root() -> Result<()> {
+fn older_part_of_the_history_is_compacted_for_a_newer_user() -> Result<()> {
     let mut protected = Protected::new(start_with_short_recent_part()?, &[])?;
+    let old = revision(protected.root.call(&put("k", "secret", 0))?.header);
+    protected.root.call(&put("k", "public", 0))?;
     let mut app = protected.user("app", &["readwrite a z"])?;
     let root = &mut protected.root;
-    let old = revision(root.call(&put("k", "secret", 0))?.header);
-    root.call(&put("k", "public", 0))?;
     let read = RangeRequest { key: "k".into(), revision: old, ..Default::default() };
     // Only a log entry moves revisions into the older part.
     let error = eventually("a revision in the older part", || {
