@@ -274,7 +274,7 @@ class Opening(Coroutine[Any, Any, A]):
 
     async def __aenter__(self) -> A:
         statement = _statement(self)
-        opened = self._opened = await self
+        opened = self._opened = await self._coroutine
         try:
             opened._enter(statement)
         except BaseException:
@@ -286,4 +286,7 @@ class Opening(Coroutine[Any, Any, A]):
     async def __aexit__(
         self, kind: object, pending: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._opened.__aexit__(kind, pending, traceback)
+        try:
+            await self._opened.close()
+        except Error as failure:
+            _report(failure, pending)

@@ -1,7 +1,6 @@
 """Locks and leases, which stay held until they are released or the process exits."""
 
 import asyncio
-import contextlib
 import functools
 import os
 import sys
@@ -24,9 +23,8 @@ PACKAGE = os.path.dirname(__file__) + os.sep
 
 def _caller() -> weakref.ref[Any]:
     """Return the running task, greenlet or thread."""
-    with contextlib.suppress(RuntimeError):
-        if (task := asyncio.current_task()) is not None:
-            return weakref.ref(task)
+    if (loop := asyncio._get_running_loop()) and (task := asyncio.current_task(loop)):
+        return weakref.ref(task)
     if green_library():
         return weakref.ref(sys.modules["greenlet"].getcurrent())
     return weakref.ref(threading.current_thread())
@@ -41,13 +39,14 @@ def _is_alone() -> bool:
 class Holding:
     """A lock or a lease that is held, whether or not the program still refers to it."""
 
+    # The callers that have lost its last reference, and closed its client.
+    dropper: object = None
+    closer: object = None
+
     def __init__(self, wrapper: "_Held[Any]", origin: str) -> None:
         self.native: native.Lock | native.Lease = wrapper._native
         self.origin = origin
-        # The callers that have taken it, lost its last reference, and closed its client.
         self.taker = _caller()
-        self.dropper: object = None
-        self.closer: object = None
         self._block: dict[None, object] = {}
         # Only the registry keeps this reference alive, so no callback runs after a release.
         self.wrapper = weakref.ref(wrapper, functools.partial(_on_forgotten, id(self.native)))

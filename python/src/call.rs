@@ -27,13 +27,14 @@ const SIGNAL_CHECK: Duration = Duration::from_millis(100);
 pub(crate) const NONE: Option<bool> = None;
 
 type Task = Pin<Box<dyn Future<Output = Result<Py<PyAny>>> + Send>>;
+type OwnedTask = Owned<Task, true>;
 
 /// The calls that wait in a lock's queue. Only a thread that has the GIL locks this.
-static CONTENDERS: Mutex<Vec<(Weak<Owned<Task>>, Deadline)>> = Mutex::new(Vec::new());
+static CONTENDERS: Mutex<Vec<(Weak<OwnedTask>, Deadline)>> = Mutex::new(Vec::new());
 
 /// An operation that begins with its first poll.
 #[pyclass(frozen, generic, module = "kvstore._native")]
-pub(crate) struct Call(Arc<Owned<Task>>);
+pub(crate) struct Call(Arc<OwnedTask>);
 
 impl Call {
     pub(crate) fn new<T: for<'py> IntoPyObject<'py>>(
@@ -112,7 +113,7 @@ impl Call {
     #[staticmethod]
     fn leave_queues() -> Self {
         let contenders = std::mem::take(&mut *lock(&CONTENDERS));
-        let take = |(task, deadline): (Weak<Owned<Task>>, Deadline)| {
+        let take = |(task, deadline): (Weak<OwnedTask>, Deadline)| {
             let task = task.upgrade()?.take().ok()??;
             deadline.cancel();
             Some(task)

@@ -25,15 +25,22 @@ pub(crate) fn this_process() -> u64 {
 ///
 /// A child has none of the threads behind the value, but shares its sockets. Its destructor could
 /// therefore hang, release the parent's locks, or close a descriptor whose number the child has reused.
-pub(crate) struct Owned<T> {
+///
+/// Asking for the process id is a system call. A value that `IS_BRIEF` omits it, and so misses only a
+/// fork that bypasses Python's hooks, as in uWSGI. That leaves no thread that could use such a value.
+pub(crate) struct Owned<T, const IS_BRIEF: bool = false> {
     process: AtomicU64,
     /// Only a thread that has the GIL locks this, so it is never locked at a fork.
     value: Mutex<Option<T>>,
 }
 
-impl<T> Owned<T> {
+impl<T, const IS_BRIEF: bool> Owned<T, IS_BRIEF> {
+    fn process() -> u64 {
+        if IS_BRIEF { FORKS.load(Relaxed).into() } else { this_process() }
+    }
+
     pub(crate) fn new(value: T) -> Self {
-        Self { process: this_process().into(), value: Mutex::new(Some(value)) }
+        Self { process: Self::process().into(), value: Mutex::new(Some(value)) }
     }
 
     /// Locks the value, which is `None` once it is closed. No Python code may run under this lock.
@@ -51,10 +58,10 @@ impl<T> Owned<T> {
         replace: impl FnOnce(&T) -> Result<T>,
     ) -> Result<MutexGuard<'_, Option<T>>> {
         let mut value = lock(&self.value);
-        if self.process.load(Relaxed) != this_process() {
+        if self.process.load(Relaxed) != Self::process() {
             let own = value.as_ref().map(replace).transpose()?;
             mem::forget(mem::replace(&mut *value, own));
-            self.process.store(this_process(), Relaxed);
+            self.process.store(Self::process(), Relaxed);
         }
         Ok(value)
     }
@@ -71,9 +78,9 @@ impl<T> Owned<T> {
     }
 }
 
-impl<T> Drop for Owned<T> {
+impl<T, const IS_BRIEF: bool> Drop for Owned<T, IS_BRIEF> {
     fn drop(&mut self) {
-        if *self.process.get_mut() != this_process() {
+        if *self.process.get_mut() != Self::process() {
             mem::forget(mem::take(&mut self.value));
         }
     }
