@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-use kvstore_client::{Bytes, KeyValue};
+use kvstore_client::KeyValue;
 
 use crate::arguments::txn::unquote;
 use crate::output::quoted;
@@ -51,13 +51,16 @@ fn encode(bytes: &[u8]) -> Cow<'_, str> {
     }
 }
 
-pub(crate) fn decode(text: String) -> Result<Bytes, &'static str> {
-    if text.starts_with("$'") { unquote(text.as_bytes()).map(Bytes::from) } else { Ok(text.into()) }
+pub(crate) fn decode(text: &str) -> Result<Cow<'_, [u8]>, &'static str> {
+    let bytes = text.as_bytes();
+    if text.starts_with("$'") { unquote(bytes).map(Cow::from) } else { Ok(bytes.into()) }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+
+    use kvstore_client::Bytes;
 
     use super::*;
 

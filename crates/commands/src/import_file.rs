@@ -2,6 +2,7 @@
 //! of `consul kv export`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -38,9 +39,11 @@ pub(crate) fn parse(input: impl Read) -> io::Result<BTreeMap<Bytes, Bytes>> {
         ));
     }
     let mut pairs = BTreeMap::new();
-    let mut parser = serde_json::Deserializer::from_reader(&mut text);
+    // Only a `BufReader` that the parser owns is read quickly, byte by byte.
+    let mut parser = serde_json::Deserializer::from_reader(BufReader::new(&mut text));
     let folder = Folder { pairs: &mut pairs, bytes: &mut 0, path: Vec::new(), depth: 0 };
     let result = parser.deserialize_any(folder).and_then(|()| parser.end());
+    drop(parser);
     if text.limit() == 0 {
         return Err(io::Error::other(TOO_LARGE));
     }
@@ -66,21 +69,23 @@ impl Folder<'_> {
         if *self.bytes > MAX_BYTES {
             return Err(TOO_LARGE.into());
         }
-        let key = Bytes::from(key);
-        match self.pairs.insert(key.clone(), value) {
-            Some(_) => Err(about(&key, "it appears a second time")),
-            None => Ok(()),
-        }
+        match self.pairs.entry(key.into()) {
+            Entry::Occupied(earlier) => {
+                return Err(about(earlier.key(), "it appears a second time"));
+            }
+            Entry::Vacant(place) => place.insert(value),
+        };
+        Ok(())
     }
 
     /// Adds the member `name` of this object, whose value is the JSON text `json`.
-    fn add(&mut self, name: String, json: &str) -> Result<(), String> {
-        let name = decode(name.clone()).map_err(|why| about(name.as_bytes(), why))?;
-        let mut key = [&self.path[..], &name].concat();
+    fn add(&mut self, name: &str, json: &str) -> Result<(), String> {
+        let mut key =
+            [&self.path, &*decode(name).map_err(|why| about(name.as_bytes(), why))?].concat();
         let value = match json.as_bytes()[0] {
             b'"' => {
-                let text = serde_json::from_str(json).map_err(|why| about(&key, why))?;
-                decode(text).map_err(|why| about(&key, why))?
+                let text: String = serde_json::from_str(json).map_err(|why| about(&key, why))?;
+                decode(&text).map_err(|why| about(&key, why))?.into_owned().into()
             }
             b'{' if self.depth == MAX_DEPTH || key.len() > MAX_KEY_BYTES => {
                 return Err(about(&key, "it is too long, or nested too deeply"));
@@ -141,7 +146,7 @@ impl<'de> Visitor<'de> for Folder<'_> {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut object: A) -> Result<(), A::Error> {
         while let Some((name, value)) = object.next_entry::<String, Box<RawValue>>()? {
-            self.add(name, value.get()).map_err(Error::custom)?;
+            self.add(&name, value.get()).map_err(Error::custom)?;
         }
         Ok(())
     }

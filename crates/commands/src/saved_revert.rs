@@ -51,6 +51,7 @@ impl SavedRevert {
     pub(crate) fn load(&self) -> io::Result<Vec<(Bytes, Option<Bytes>)>> {
         let file = BufReader::new(File::open(&self.path)?);
         let entries: BTreeMap<String, Option<String>> = serde_json::from_reader(file)?;
+        let decode = |text: String| decode(&text).map(|bytes| Bytes::from(bytes.into_owned()));
         let decoded = entries
             .into_iter()
             .map(|(key, value)| Ok((decode(key)?, value.map(decode).transpose()?)));

@@ -16,7 +16,7 @@ use signal_hook::iterator::Signals;
 use super::contact::{CHECK_INTERVAL, Contact};
 use super::{DONE, Runner};
 use crate::arguments::configuration::FollowArguments;
-use crate::lock::{Run, nameless_file, reap_adopted};
+use crate::lock::{IdleWatchdog, Run, nameless_file, reap_adopted};
 use crate::{Failure, export_file};
 
 /// The pause before a failed run is repeated. It doubles with each further failure.
@@ -34,6 +34,8 @@ impl Runner<'_> {
     pub(super) fn follow(&mut self, arguments: &FollowArguments) -> Result<u8, Failure> {
         let prefix = self.settings.name(&arguments.prefix)?;
         let exit = Exit::start().map_err(|it| Error::out_of_resources("start a thread", &it))?;
+        // Each watchdog starts before it is needed, so that it delays no run.
+        let mut watchdog = IdleWatchdog::start(None);
         let mirror = self.client.mirror(&prefix)?;
         let (mut contact, mut pause) = (Contact::default(), FIRST_RETRY_PAUSE);
         let (mut installed, mut may_be_empty) = (None::<MirrorSnapshot>, false);
@@ -58,11 +60,13 @@ impl Runner<'_> {
                 // The run at the start does not delay the first change.
                 let interval = next_start.map_or_default(|_| arguments.interval);
                 next_start = Some(Instant::now() + interval);
-                let problem = match exit.defer(|| run(&arguments.program, &seen, &exit)) {
+                let problem = match exit.defer(|| run(watchdog?, &arguments.program, &seen, &exit))
+                {
                     Ok(0) => None,
                     Ok(status) => Some(format!("exit status: {status}")),
                     Err(error) => Some(error.to_string()),
                 };
+                watchdog = IdleWatchdog::start(None);
                 installed = problem.is_none().then(|| seen.clone());
                 if let Some(problem) = problem {
                     print_error(format_args!(
@@ -94,12 +98,17 @@ fn is_same_input(one: &MirrorSnapshot, other: &MirrorSnapshot) -> bool {
 
 /// Runs `program` with `keys` on its standard input, and returns its status. The input is a complete
 /// file, because a pipe would end early if this process died.
-fn run(program: &[OsString], keys: &MirrorSnapshot, exit: &Exit) -> io::Result<u8> {
+fn run(
+    watchdog: IdleWatchdog,
+    program: &[OsString],
+    keys: &MirrorSnapshot,
+    exit: &Exit,
+) -> io::Result<u8> {
     let (mut writer, mut out) = (export_file::Writer::default(), BufWriter::new(nameless_file()?));
     keys.pairs().try_for_each(|pair| writer.pair(&mut out, pair))?;
     writer.finish(&mut out)?;
     out.rewind()?;
-    let mut run = Run::start(program, out.into_inner()?)?;
+    let mut run = Run::start(watchdog, program, out.into_inner()?)?;
     let (began, mut report_after, name) = (Instant::now(), REPORT_RUN_AFTER, program[0].display());
     loop {
         let status = run.wait(CHECK_INTERVAL)?;

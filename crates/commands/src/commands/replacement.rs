@@ -112,11 +112,10 @@ impl Runner<'_> {
                 }
                 plan = Ok(rest);
             }
+            // This error names the first revision whose changes are kept, which may not exist yet.
             (Err(Error::Store(StoreError::Compacted { oldest })), Some(revision)) => {
-                return Err(Failure::BeyondHistory {
-                    revision: Revision(revision),
-                    oldest: *oldest,
-                });
+                let oldest = self.client.history()?.value.oldest.min(*oldest);
+                return Err(Failure::BeyondHistory { revision: Revision(revision), oldest });
             }
             (Err(Error::Rejected { reason: Rejection::Mismatch, message, .. }), Some(revision))
                 if message.contains("revert its prefix") =>

@@ -60,6 +60,16 @@ impl Leader {
         Ok(leader)
     }
 
+    /// Starts `program` without the launcher, which takes some milliseconds.
+    pub(super) fn start(program: &[OsString], stdin: OwnedFd) -> io::Result<Self> {
+        let mut command = Command::new(&program[0]);
+        match command.args(&program[1..]).stdin(stdin.try_clone()?).process_group(0).spawn() {
+            Ok(child) => Ok(Self(Pid::from_child(&child))),
+            // The launcher reports that failure as a shell would.
+            Err(_) => Self::prepare(program, stdin),
+        }
+    }
+
     pub(super) fn group(&self) -> Group {
         Group(self.0)
     }

@@ -40,7 +40,7 @@ pub(crate) use run::Run;
 use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
 use signal_hook::iterator::Signals;
 use supervisor::Ending;
-pub(crate) use watchdog::reap_adopted;
+pub(crate) use watchdog::{IdleWatchdog, reap_adopted};
 
 use crate::Failure;
 

@@ -11,7 +11,7 @@ use super::group::Change;
 use super::job::Spared;
 use super::schedule::now;
 use super::terminal::Terminal;
-use super::watchdog::Watchdog;
+use super::watchdog::{IdleWatchdog, Launch, Watchdog};
 
 /// A running command. If this is dropped or `kv_client` dies, the command and its descendants are
 /// killed. The descendants of a command that has exited run on.
@@ -21,8 +21,12 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) fn start(program: &[OsString], stdin: impl AsFd) -> io::Result<Self> {
-        let watchdog = Watchdog::start(program, stdin, None, false)?;
+    pub(crate) fn start(
+        watchdog: IdleWatchdog,
+        program: &[OsString],
+        stdin: impl AsFd,
+    ) -> io::Result<Self> {
+        let watchdog = watchdog.guard(program, stdin, Launch::Immediate)?;
         let mut terminal = Terminal::open(watchdog.group, false);
         terminal.continue_command();
         Ok(Self { terminal, watchdog })

@@ -12,7 +12,7 @@ use super::group::{Change, status_for_signal};
 use super::job::{Ended, Spared};
 use super::schedule::{Schedule, now};
 use super::terminal::Terminal;
-use super::watchdog::{Order, Watchdog};
+use super::watchdog::{IdleWatchdog, Launch, Order, Watchdog};
 use super::{Claim, Event, Leftovers};
 
 /// How often the supervisor checks whether the lease was renewed or the lock's key was deleted.
@@ -59,8 +59,12 @@ pub(super) fn run(
     program: &[OsString],
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
-    let has_descriptor = claim.leftovers == Leftovers::Awaited;
-    let watchdog = Watchdog::start(program, io::stdin(), Some(lock.token()), has_descriptor)?;
+    let launch = if claim.leftovers == Leftovers::Awaited {
+        Launch::StoppedWithDescriptor
+    } else {
+        Launch::Stopped
+    };
+    let watchdog = IdleWatchdog::start(Some(lock.token()))?.guard(program, io::stdin(), launch)?;
     // In a pipeline or a script's background job, another process in the group of `kv_client` may be
     // using the terminal.
     let is_interactive = io::stdin().is_terminal() && io::stdout().is_terminal();

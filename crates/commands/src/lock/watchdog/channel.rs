@@ -20,6 +20,16 @@ use crate::lock::group::{Change, Group};
 use crate::lock::job::{Ended, Spared};
 use crate::lock::schedule::Schedule;
 
+/// How the command starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::lock) enum Launch {
+    Immediate,
+    /// Its process is stopped until its group gets SIGCONT.
+    Stopped,
+    /// It also inherits a [`descriptor`](super::descriptor) that holds the lock.
+    StoppedWithDescriptor,
+}
+
 /// What `kv_client` asks of the watchdog.
 #[derive(Clone, Copy)]
 pub(in crate::lock) enum Order {
@@ -80,13 +90,16 @@ impl Channel {
         Ok((words.map(|word| OsString::from_vec(word.to_vec())).collect(), stdin))
     }
 
-    /// Sends whether the command inherits a descriptor that holds the lock.
-    pub(super) fn send_has_descriptor(&self, has_descriptor: bool) -> io::Result<()> {
-        (&self.0).write_all(&[has_descriptor.into()])
+    pub(super) fn send_launch(&self, launch: Launch) -> io::Result<()> {
+        (&self.0).write_all(&[launch as u8])
     }
 
-    pub(super) fn receive_has_descriptor(&self) -> io::Result<bool> {
-        Ok(self.receive()? == [1])
+    pub(super) fn receive_launch(&self) -> io::Result<Launch> {
+        Ok(match self.receive()? {
+            [0] => Launch::Immediate,
+            [1] => Launch::Stopped,
+            _ => Launch::StoppedWithDescriptor,
+        })
     }
 
     pub(super) fn send_group(&self, group: Group) -> io::Result<()> {

@@ -21,8 +21,8 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, wait, waitid,
 };
 
-pub(super) use self::channel::Order;
 use self::channel::{Channel, Report};
+pub(super) use self::channel::{Launch, Order};
 pub(super) use self::process::main;
 use super::group::{Change, Group};
 use super::job::{Ended, Job, Spared, children};
@@ -50,15 +50,16 @@ pub(super) struct Watchdog {
     ended: Option<Ended>,
 }
 
-impl Watchdog {
-    /// Starts a watchdog, which prepares the process of `program`. That process is stopped until
-    /// its group gets SIGCONT. If it `has_descriptor`, it inherits a [`descriptor`] that holds the lock.
-    pub(super) fn start(
-        program: &[OsString],
-        stdin: impl AsFd,
-        token: Option<Revision>,
-        has_descriptor: bool,
-    ) -> io::Result<Self> {
+/// A watchdog that waits for its command. It exits by itself if this is dropped.
+pub(crate) struct IdleWatchdog {
+    process: Child,
+    channel: Channel,
+    inherited: Vec<Pid>,
+}
+
+impl IdleWatchdog {
+    /// Starts the process, which gives its command the fencing `token`, if there is one.
+    pub(crate) fn start(token: Option<Revision>) -> io::Result<Self> {
         let inherited = if has_running_child() { children(Duration::MAX) } else { Vec::new() };
         adopt_orphans()?;
         let (ours, theirs) = UnixStream::pair()?;
@@ -67,18 +68,28 @@ impl Watchdog {
         command.arg0(NAME).process_group(0);
         command.envs(token.map(|token| (TOKEN_VARIABLE, token.to_string())));
         let process = command.stdin(OwnedFd::from(theirs)).spawn()?;
-        // Close the watchdog's end here, or the read below would not end if the watchdog exits.
-        drop(command);
-        let channel = Channel(ours);
+        Ok(Self { process, channel: Channel(ours), inherited })
+    }
+
+    /// Makes the watchdog create the process of `program`.
+    pub(super) fn guard(
+        self,
+        program: &[OsString],
+        stdin: impl AsFd,
+        launch: Launch,
+    ) -> io::Result<Watchdog> {
+        let Self { process, channel, inherited } = self;
         channel.send_command(program, stdin)?;
-        channel.send_has_descriptor(has_descriptor)?;
+        channel.send_launch(launch)?;
         let group =
             channel.receive_group().map_err(|_| io::Error::other("the watchdog has exited"))?;
         // A watchdog that was stopped must not be able to block `kv_client`.
         channel.0.set_nonblocking(true)?;
-        Ok(Self { process, channel, group, inherited, is_wait_over: false, ended: None })
+        Ok(Watchdog { process, channel, group, inherited, is_wait_over: false, ended: None })
     }
+}
 
+impl Watchdog {
     pub(super) fn send(&self, order: Order) -> io::Result<()> {
         self.channel.send_order(order)
     }

@@ -14,7 +14,7 @@ use rustix::process::{WaitId, WaitIdOptions, waitid};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use super::NAME;
-use super::channel::{Channel, Order, Report};
+use super::channel::{Channel, Launch, Order, Report};
 use super::descriptor::Descriptor;
 use crate::lock::group::{Change, Group, Leader};
 use crate::lock::job::{Ended, Job, Spared, children, note, reap};
@@ -46,10 +46,17 @@ fn run() -> io::Result<()> {
     _ = fs::write("/proc/self/comm", NAME); // On Linux, `ps` would otherwise show "exe".
     adopt_orphans()?;
     let channel = Arc::new(Channel(io::stdin().as_fd().try_clone_to_owned()?.into()));
-    let (program, stdin) = channel.receive_command()?;
-    let pipe = channel.receive_has_descriptor()?.then(Descriptor::create).transpose()?;
+    let (program, stdin) = match channel.receive_command() {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+        command => command?,
+    };
+    let launch = channel.receive_launch()?;
+    let pipe = (launch == Launch::StoppedWithDescriptor).then(Descriptor::create).transpose()?;
     let (descriptor, inherited) = pipe.unzip();
-    let leader = Leader::prepare(&program, stdin)?;
+    let leader = match launch {
+        Launch::Immediate => Leader::start(&program, stdin)?,
+        Launch::Stopped | Launch::StoppedWithDescriptor => Leader::prepare(&program, stdin)?,
+    };
     drop(inherited);
     // Ignore these signals. A service manager sends them to all processes of a service, and the
     // watchdog must stay until the job has exited. An earlier handler would undo `nohup` for the
