@@ -47,8 +47,6 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Campaign {
     pub(super) cause: Cause,
-    /// When this node last heard from the previous leader.
-    pub(super) last_heard: Instant,
     /// When this node started campaigning.
     pub(super) noticed: Instant,
     /// The number of terms in which this node has requested votes during the campaign.

@@ -12,7 +12,6 @@ use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::SplitVoteDelays;
 use super::snapshots::SnapshotInput;
-use super::suspicion::Suspicion;
 use super::timeouts::{RETRANSMISSION_TIME, Timeouts};
 use kvstore_core::time::{Duration, Instant, nanos};
 use kvstore_core::types::{LogIndex, Term};
@@ -49,7 +48,6 @@ pub(super) struct Core {
     pub(super) snapshot_inputs: Vec<SnapshotInput>,
     pub(super) numbers: UniqueCounter,
     pub(super) timeouts: Timeouts,
-    pub(super) suspicion: Suspicion,
     pub(super) rivals: SplitVoteDelays,
     /// The speed of this node's disk.
     pub(super) latency: WriteLatency,
@@ -147,7 +145,6 @@ impl Core {
             snapshot_inputs: Vec::new(),
             numbers,
             timeouts: Timeouts::default(),
-            suspicion: Suspicion::default(),
             rivals: SplitVoteDelays::default(),
             latency: WriteLatency::default(),
         }
@@ -269,7 +266,7 @@ impl Core {
     /// heartbeat of this term, so it does not count.
     pub(super) fn note_late_response(&mut self, now: Instant, from: Member, round: u64) {
         if round != 0
-            && let Some(began) = self.timeouts.contact_at.take()
+            && let Some(began) = self.timeouts.quorum_heard_at.take()
             && self.is_linked_since(from, began)
         {
             self.timeouts.observe(&self.config, from, began, now);
@@ -286,7 +283,7 @@ impl Core {
         );
         self.hard_state = HardState { term, voted_for: None };
         self.outbox.forget_promises();
-        self.timeouts.contact_at = None;
+        self.timeouts.quorum_heard_at = None;
     }
 
     /// Reports `SteppingDown` if this node was the leader before it restarted and has now seen a

@@ -1,10 +1,10 @@
 //! The follower role: "respond to RPCs from candidates and leaders" (Figure 2).
 //!
-//! The [election timer](super::election_timer) decides when a follower becomes a candidate.
+//! [`Liveness`] decides when a follower becomes a candidate. Its reads are in `follower_reads.rs`.
 
-use super::config::Config;
 use super::core::Core;
-use super::election_timer::ElectionTimer;
+use super::held_pre_votes::HeldPreVotes;
+use super::liveness::{Liveness, Sign};
 use super::log::{Mismatch, Position};
 use super::node::Transition;
 use super::read_index::ForwardedReads;
@@ -14,50 +14,29 @@ use kvstore_core::time::Instant;
 use kvstore_wire::entry::Member;
 use kvstore_wire::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
-    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse,
-    ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, PreVoteResponse, RequestVote,
+    RequestVoteResponse,
 };
 
 /// The state of a follower.
 ///
 /// Invariant: a follower without a leader is not waiting for a reconnection attempt, for the
 /// confirmation of a leadership transfer, or for a read index.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Follower {
     /// The leader of the current term, if known.
     leader: Option<Member>,
-    pub(super) timer: ElectionTimer,
-    /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
-    /// to the leader or probing it, and has no evidence yet that the leader is dead.
-    undecided_until: Option<Instant>,
-    /// Pre-vote requests whose responses are delayed until `undecided_until`.
-    held: Vec<(Member, PreVote)>,
-    /// The last pre-vote that this node rejected because it still trusted its leader, and when.
-    rejected: Option<(Member, PreVote, Instant)>,
     /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm
     /// that the leader still wants to transfer leadership.
     transfer_round: Option<u64>,
-    reads: ForwardedReads,
+    pub(super) pre_votes: HeldPreVotes,
+    pub(super) reads: ForwardedReads,
 }
 
 impl Follower {
-    /// Creates a follower whose election timer starts now. `heard_at` is when the node last heard
-    /// from a leader.
-    pub(super) fn new(core: &mut Core, now: Instant, heard_at: Instant) -> Self {
-        Self {
-            leader: None,
-            timer: ElectionTimer::new(core, now, heard_at),
-            undecided_until: None,
-            held: Vec::new(),
-            rejected: None,
-            transfer_round: None,
-            reads: ForwardedReads::default(),
-        }
-    }
-
     /// Asserts that a follower without a leader is not waiting for any response from a leader.
-    pub(super) fn check(&self) {
-        let waits = self.undecided_until.is_some()
+    pub(super) fn check(&self, liveness: &Liveness) {
+        let waits = liveness.is_undecided()
             || self.transfer_round.is_some()
             || self.reads.asked_at().is_some();
         assert!(
@@ -70,177 +49,38 @@ impl Follower {
         self.leader
     }
 
-    /// Returns whether this follower heard from its leader within the minimum election timeout, and
-    /// therefore rejects candidates.
-    pub(super) fn is_sticky(&self, now: Instant, core: &Core) -> bool {
-        self.leader.is_some() && self.timer.has_recent_contact(now, core)
-    }
-
-    /// Returns whether responses to pre-votes should be delayed: an attempt to reconnect to the
-    /// leader, or a probe, will soon have a result.
-    pub(super) fn is_undecided(&self) -> bool {
-        self.undecided_until.is_some()
-    }
-
-    /// Delays the response to a pre-vote, in place of any earlier one from the same node.
-    pub(super) fn hold(&mut self, from: Member, message: PreVote) {
-        self.held.retain(|(candidate, _)| *candidate != from);
-        self.held.push((from, message));
-    }
-
-    /// Remembers a pre-vote that this node has rejected because it still trusts its leader. The
-    /// candidate may only have been the first to notice that the leader is dead.
-    pub(super) fn on_rejected_for_leader(&mut self, now: Instant, from: Member, message: PreVote) {
-        self.rejected = Some((from, message, now));
-    }
-
-    pub(super) fn next_deadline(&self, core: &Core) -> Instant {
+    pub(super) fn next_deadline(&self, core: &Core, liveness: &Liveness) -> Instant {
         let retry = self.reads.asked_at().map_or(Instant::MAX, |asked| asked + core.read_retry());
-        let waits = core.may_campaign() || self.leader.is_some();
-        let election = if waits { self.timer.expires_at(core, self.leader) } else { Instant::MAX };
-        let silence = self.leader.map_or(Instant::MAX, |leader| core.suspicion_ends_at(leader));
-        let undecided = self.undecided_until.unwrap_or(Instant::MAX);
-        election.min(undecided).min(retry).min(silence).min(self.probe_due_at(core))
-    }
-
-    fn probe_due_at(&self, core: &Core) -> Instant {
-        self.leader.map_or(Instant::MAX, |leader| core.probe_due_at(leader, self.reads.since()))
-    }
-
-    /// Gives up on a leader that has not responded to a [probe](super::suspicion) in time.
-    pub(super) fn check_suspicion(&mut self, core: &mut Core, now: Instant) {
-        if let Some(leader) = self.leader
-            && core.has_fallen_silent(now, leader)
-        {
-            self.presume_dead(core, now, leader, Cause::Timeout);
-        }
+        liveness.deadline(core, self.leader, self.reads.since()).min(retry)
     }
 
     /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without
     /// receiving AppendEntries RPC from current leader or granting vote to candidate: convert to
     /// candidate" (Figure 2). A node that may not campaign only forgets the unresponsive leader.
-    pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
-        if now >= self.timer.expires_at(core, self.leader) {
+    pub(super) fn tick(
+        &mut self,
+        core: &mut Core,
+        liveness: &mut Liveness,
+        now: Instant,
+    ) -> Transition {
+        if now >= liveness.times_out_at(core, self.leader) {
             if core.may_campaign() {
-                return Transition::PreCandidate(self.timer.cause());
+                return Transition::PreCandidate(liveness.timer.cause());
             }
-            self.forget_leader(core);
+            self.forget_leader(core, liveness);
         }
         Transition::Stay
     }
 
-    /// Gives up on the leader, but starts no pre-vote before `until`.
-    pub(super) fn postpone(&mut self, core: &mut Core, until: Instant) {
-        self.forget_leader(core);
-        self.timer.postpone(until);
-    }
-
-    /// Takes the pre-votes whose responses were delayed. Returns none while this node is still
-    /// [undecided](Self::is_undecided).
-    pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {
-        match self.undecided_until {
-            Some(until) if now < until => Vec::new(),
-            _ => {
-                self.undecided_until = None;
-                std::mem::take(&mut self.held)
-            }
-        }
-    }
-
-    /// Counts unread bytes as contact if `from` is the leader, whose heartbeats may be stuck behind
-    /// a large entry. Without responses the leader would step down, so this sends one (with round
-    /// 0) in each heartbeat interval.
-    pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Member) {
-        if self.leader != Some(from) {
-            return;
-        }
-        core.suspicion.on_sign_of_life(now);
-        if self.timer.on_unread(core, now) {
-            let response = HeartbeatResponse { term: core.term(), round: 0 };
-            core.send_in_term(from, Message::HeartbeatResponse(response));
-        }
-    }
-
-    pub(super) fn on_drained(&mut self, now: Instant, from: Member, core: &Core) {
-        if self.leader == Some(from) {
-            self.timer.on_drained(now, core);
-        }
-    }
-
-    pub(super) fn on_still_leading(&mut self, from: Member) {
-        if self.leader == Some(from) {
-            self.timer.on_still_leading();
-        }
-    }
-
-    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &mut Core) {
-        if self.leader.is_some() {
-            core.suspicion.on_sign_of_life(now);
-            self.timer.on_stalled(began, now, core);
-        }
-    }
-
-    /// Starts delaying the responses to pre-votes if the lost link was the one to the leader.
-    pub(super) fn on_link_down(&mut self, core: &mut Core, now: Instant, peer: Member) {
-        if self.leader == Some(peer) {
-            core.suspicion.on_sign_of_life(now);
-            self.undecided_until = Some(now + Config::HOLD);
-        }
-    }
-
-    /// Handles a new connection to `peer`. A connection to the leader shows that the leader is
-    /// alive. Without a leader, it may let this node [resume](ElectionTimer::resume) leading.
-    pub(super) fn on_link_up(&mut self, core: &mut Core, now: Instant, peer: Member) {
-        if self.leader == Some(peer) {
-            core.suspicion.on_sign_of_life(now);
-            self.undecided_until = None;
-            self.timer.on_leader_linked(now, &core.config);
-        } else if self.leader.is_none() {
-            self.timer.resume(core, now);
-        }
-    }
-
-    /// Handles evidence that `peer`'s process has died.
-    pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
-        if self.leader == Some(peer) {
-            self.presume_dead(core, now, peer, Cause::LostConnection);
-        }
-    }
-
-    /// Forgets `leader` and schedules an early pre-vote.
-    ///
-    /// If this node has just rejected a pre-vote because it trusted that leader, it responds to
-    /// that pre-vote a second time.
-    fn presume_dead(&mut self, core: &mut Core, now: Instant, leader: Member, cause: Cause) {
-        self.forget_leader(core);
-        self.timer.on_leader_dead(core, now, leader, cause);
-        // Respond again only to a pre-vote from the last heartbeat interval. An older one may be
-        // from before the leader died, and show an outdated log. If its sender is still a
-        // candidate, it is about to ask again.
-        if let Some((from, message, at)) = self.rejected.take()
-            && now.since(at) < core.config.heartbeat
-            && self.held.iter().all(|(candidate, _)| *candidate != from)
-        {
-            self.hold(from, message);
-        }
-    }
-
-    /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
-    /// retries them.
-    pub(super) fn forget_leader(&mut self, core: &mut Core) {
-        self.leader = None;
-        core.suspicion.forget_leader();
-        self.timer.forget_leader();
-        self.undecided_until = None;
-        self.transfer_round = None;
-        let unread = self.reads.abandon();
-        core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
-    }
-
-    /// Accepts `from` as the leader of the current term, restarts the election timer and drops any
-    /// suspicion that the leader is dead. Returns `false` if this term already has a different
-    /// leader.
-    pub(super) fn follow(&mut self, core: &mut Core, now: Instant, from: Member) -> bool {
+    /// Accepts `from` as the leader of the current term, and restarts the election timer. Returns
+    /// `false` if this term already has a different leader.
+    pub(super) fn follow(
+        &mut self,
+        core: &mut Core,
+        liveness: &mut Liveness,
+        now: Instant,
+        from: Member,
+    ) -> bool {
         match self.leader {
             Some(leader) if leader != from => return false,
             Some(_) => {}
@@ -250,16 +90,18 @@ impl Follower {
                 core.events.push(RaftEvent::NewLeader { leader: from, term: core.term() });
             }
         }
-        if let Some(began) = core.timeouts.contact_at.replace(now)
-            && core.is_linked_since(from, began)
-        {
-            let late = if self.timer.has_stalled() { core.config.member } else { from };
-            core.timeouts.observe(&core.config, late, began, now);
-        }
-        self.timer.on_leader_message(core, now);
-        core.suspicion.on_sign_of_life(now);
-        self.undecided_until = None;
+        liveness.on_sign(core, now, from, Sign::LeaderMessage);
         true
+    }
+
+    /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
+    /// retries them.
+    pub(super) fn forget_leader(&mut self, core: &mut Core, liveness: &mut Liveness) {
+        self.leader = None;
+        self.transfer_round = None;
+        liveness.forget_leader();
+        let unread = self.reads.abandon();
+        core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
     }
 
     /// Appends the leader's entries and updates the commit index (AppendEntries receiver steps 2 to
@@ -324,6 +166,7 @@ impl Follower {
     pub(super) fn on_heartbeat(
         &mut self,
         core: &mut Core,
+        liveness: &mut Liveness,
         now: Instant,
         from: Member,
         message: Heartbeat,
@@ -338,8 +181,8 @@ impl Follower {
         if message.round > 0 {
             let response = HeartbeatResponse { term: core.term(), round: message.round };
             core.send_in_term(from, Message::HeartbeatResponse(response));
-            if core.time_heartbeat(now) {
-                self.probe(core, now, from);
+            if liveness.suspicion.time_heartbeat(core, now) {
+                self.probe(core, liveness, now, from);
             }
         }
     }
@@ -350,6 +193,7 @@ impl Follower {
     pub(super) fn on_request_vote(
         &mut self,
         core: &mut Core,
+        liveness: &mut Liveness,
         now: Instant,
         from: Member,
         message: &RequestVote,
@@ -359,7 +203,7 @@ impl Follower {
             return core.reject_vote(from);
         }
         core.hard_state.voted_for = Some(from);
-        self.timer.restart(core, now);
+        liveness.timer.restart(core, now);
         let grant = RequestVoteResponse { term: core.term(), vote_granted: true };
         core.outbox.promise(from, Message::RequestVoteResponse(grant));
     }
@@ -395,91 +239,5 @@ impl Follower {
         } else {
             Transition::Stay
         }
-    }
-
-    /// Queues a batch of local reads for the next ReadIndex request. Fails the batch if no leader
-    /// is known.
-    pub(super) fn read_index(&mut self, core: &mut Core, batch: u64) {
-        if self.leader.is_some() {
-            self.reads.register(batch);
-        } else {
-            core.reads.push(ReadState { batch, read_index: None });
-        }
-    }
-
-    /// Sends the leader one ReadIndex request for all waiting reads, if a request or a
-    /// [probe](super::suspicion) is due.
-    pub(super) fn send_read_index(&mut self, core: &mut Core, now: Instant) {
-        let Some(leader) = self.leader else { return };
-        if now >= self.probe_due_at(core) {
-            // Voters give up at slightly different times. Rejections from the later ones would make
-            // the first candidate lose, so they delay their responses instead.
-            self.undecided_until = core.wait_for(leader).map(|wait| now + wait);
-            let probe = self.probe(core, now, leader);
-            if core.suspicion.begin(now) {
-                for voter in core.other_voters().into_iter().filter(|voter| *voter != leader) {
-                    core.send_in_term(voter, Message::ReadIndex(probe));
-                }
-            }
-        } else if self.wants_request(core, now) {
-            self.ask(core, now, leader);
-        }
-    }
-
-    /// Sends a ReadIndex request, and times its response.
-    fn probe(&mut self, core: &mut Core, now: Instant, leader: Member) -> ReadIndex {
-        let message = self.ask(core, now, leader);
-        core.suspicion.on_probe_sent(now, message.request);
-        message
-    }
-
-    fn ask(&mut self, core: &mut Core, now: Instant, leader: Member) -> ReadIndex {
-        core.numbers.read_request += 1;
-        let message = ReadIndex { term: core.term(), request: core.numbers.read_request };
-        self.reads.on_asked(now, message.request);
-        core.send_in_term(leader, Message::ReadIndex(message));
-        message
-    }
-
-    /// Returns whether a ReadIndex request is due: for new reads, as a retry or as a probe.
-    pub(super) fn wants_request(&self, core: &Core, now: Instant) -> bool {
-        let retry = core.read_retry();
-        let is_late = self.reads.asked_at().is_some_and(|asked| now >= asked + retry);
-        self.reads.wants_request(if is_late { now } else { Instant::ZERO })
-            || now >= self.probe_due_at(core)
-    }
-
-    /// Rejects a ReadIndex request. Its sender takes this node for the leader, or
-    /// [suspects](super::suspicion) the leader, which this node then probes too.
-    pub(super) fn on_read_index(&mut self, core: &mut Core, from: Member, message: ReadIndex) {
-        core.reject_read(from, message);
-        core.suspicion.on_prompted();
-    }
-
-    /// Handles a ReadIndex response. A rejection means that the leader has stepped down and cannot
-    /// lead again in this term, so the follower forgets that leader. Responses to requests from an
-    /// earlier term are ignored, because even an active leader rejects such requests.
-    pub(super) fn on_read_index_response(
-        &mut self,
-        core: &mut Core,
-        now: Instant,
-        from: Member,
-        message: ReadIndexResponse,
-    ) {
-        if self.leader != Some(from) || !self.reads.was_asked(message.request) {
-            return;
-        }
-        let Some(index) = message.read_index else { return self.forget_leader(core) };
-        core.time_response(now, message.request);
-        core.suspicion.on_sign_of_life(now);
-        self.undecided_until = None;
-        // A read index is committed, and a local entry of this term is the leader's. A heartbeat
-        // would report the commit only after this node has synced and acknowledged the entry.
-        if core.log.term_at(index) == Some(core.term()) {
-            core.log.commit_to(index);
-        }
-        let batches = self.reads.answered(message.request);
-        let read_index = message.read_index;
-        core.reads.extend(batches.into_iter().map(|batch| ReadState { batch, read_index }));
     }
 }

@@ -42,7 +42,7 @@ pub fn check(raft: &Raft) {
         raft.term()
     );
     if let Role::Follower(follower) = &raft.role {
-        follower.check();
+        follower.check(&raft.liveness);
     }
     if let Role::Leader(_) = &raft.role {
         let local = Some(raft.config().member);

@@ -517,7 +517,7 @@ impl Leader {
     pub(super) fn step_down(self, core: &mut Core, now: Instant) {
         let term = core.term();
         let cause = self.step_down_cause(core, now);
-        core.timeouts.contact_at = (term == self.term).then(|| self.heard_quorum_at());
+        core.timeouts.quorum_heard_at = (term == self.term).then(|| self.heard_quorum_at());
         core.events.push(RaftEvent::SteppingDown { from: self.term, to: term, cause });
         for reader in self.rounds.abandon() {
             respond_to_read(core, reader, None);

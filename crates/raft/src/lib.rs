@@ -51,15 +51,14 @@
 //! | `raft.rs` and `entry.rs` of `kvstore-wire` | messages; log entries and configurations |
 //! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
 //! | `follower.rs` `candidate.rs` `leader.rs` | each role's state and message handlers |
-//! | `election_timer.rs` | when a follower starts an election |
+//! | `liveness/` | whether the leader is alive: the election timer, and the probes of a frozen leader |
 //! | `log.rs` | the log and the Log Matching Property |
 //! | `read_back.rs` | entries that have left memory and are needed again |
 //! | `membership.rs` | voters and membership changes |
 //! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
 //! | `lag.rs` | whether a follower keeps up well enough to vote |
-//! | `read_index.rs` | linearizable reads without a log entry |
-//! | `stickiness.rs` | leader stickiness and detection of a dead leader |
-//! | `suspicion.rs` | detection of a frozen leader while a caller waits |
+//! | `read_index.rs` `follower_reads.rs` | linearizable reads without a log entry |
+//! | `stickiness.rs` `held_pre_votes.rs` | the caller's reports about the peers, and when to support an election |
 //! | `timeouts.rs` `latency.rs` | adaptive election timeouts; the speed of each member's log |
 //! | `rivals.rs` | avoiding split votes on slow disks |
 //! | `transfer.rs` | leadership transfer |
@@ -120,11 +119,12 @@ mod core;
 mod node;
 
 mod candidate;
-mod election_timer;
 mod follower;
+mod follower_reads;
+mod held_pre_votes;
 mod leader;
+mod liveness;
 mod stickiness;
-mod suspicion;
 
 mod lag;
 mod latency;
@@ -154,6 +154,7 @@ pub use config::Config;
 pub use lag::longest_lap;
 pub use latency::WriteLatency;
 pub use leader_view::MemberProgress;
+pub use liveness::Waiting;
 pub use log::{Log, Position};
 pub use membership::{ChangeError, Voters};
 pub use node::Raft;
@@ -161,7 +162,6 @@ pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, StepDown, Ti
 pub use snapshots::{SnapshotInput, SnapshotReceiver, SnapshotTransfers};
 pub use status::Status;
 pub use stickiness::LinkEvent;
-pub use suspicion::Waiting;
 pub use timeouts::Stall;
 
 pub use kvstore_core::time::{Duration, Instant};

@@ -6,7 +6,9 @@ use super::candidate::{Campaign, Candidate};
 use super::config::Config;
 use super::core::{Core, Priority, ProposeError};
 use super::follower::Follower;
+use super::follower_reads::on_accusation;
 use super::leader::Leader;
+use super::liveness::Liveness;
 use super::log::{Log, Position};
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
 use kvstore_core::time::{Duration, Instant};
@@ -29,6 +31,7 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 pub struct Raft {
     pub(super) core: Core,
     pub(super) role: Role,
+    pub(super) liveness: Liveness,
 }
 
 /// A node's role and its state: "at any given time each server is in one of three states" (section
@@ -75,16 +78,16 @@ impl Raft {
             is_empty || core.log.configuration().is_some(),
             "the first log entry is not a configuration"
         );
-        let mut follower = Follower::new(&mut core, now, now);
-        follower.timer.may_resume =
+        let mut liveness = Liveness::new(&mut core, now);
+        liveness.timer.may_resume =
             config.resumes_leadership && hard_state.voted_for == Some(config.member);
         // A node that is the only member has no leader to wait for. A single voter with learners
         // does wait one election timeout, so that the learners can reject it if its data directory
         // has been rolled back.
         if core.is_voter() && core.log.members().len() == 1 {
-            follower.timer.set(now, Cause::OnlyVoter);
+            liveness.timer.set(now, Cause::OnlyVoter);
         }
-        Self { core, role: Role::Follower(follower) }
+        Self { core, role: Role::Follower(Follower::default()), liveness }
     }
 
     /// Restores the commit index that this node has stored in an earlier run. Raft does not need it
@@ -110,8 +113,8 @@ impl Raft {
         );
         let payload = Payload::Configuration(configuration);
         self.core.log.append(Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, payload));
-        if let Role::Follower(follower) = &mut self.role {
-            follower.timer.begin_to_wait(&mut self.core, now);
+        if let Role::Follower(_) = self.role {
+            self.liveness.begin_to_wait(&mut self.core, now);
         }
         self.transition(now, Transition::PreCandidate(Cause::Bootstrap));
     }
@@ -127,7 +130,7 @@ impl Raft {
         if from == self.core.config.member || self.is_implausible(from, &message) {
             return;
         }
-        self.core.check_for_false_alarm(now, from);
+        self.liveness.suspicion.check_for_false_alarm(&mut self.core, now, from);
         // These two cases precede the term check, because they must not raise this node's term.
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
@@ -173,14 +176,12 @@ impl Raft {
         // Do not reset the election timer. Only a message from the leader or a granted vote resets
         // it, not a higher term alone.
         match &mut self.role {
-            Role::Follower(follower) => follower.forget_leader(&mut self.core),
+            Role::Follower(follower) => follower.forget_leader(&mut self.core, &mut self.liveness),
             Role::Candidate(candidate) => {
                 let deadline = candidate.next_deadline();
                 let cause = candidate.campaign().cause;
                 self.transition(now, Transition::Follower);
-                if let Role::Follower(follower) = &mut self.role {
-                    follower.timer.set(deadline, cause);
-                }
+                self.liveness.timer.set(deadline, cause);
             }
             Role::Leader(_) => self.transition(now, Transition::Follower),
         }
@@ -241,20 +242,20 @@ impl Raft {
 
     /// Passes a message of the current term to the handler for the current role.
     fn dispatch(&mut self, now: Instant, from: Member, message: Message) -> Transition {
-        let core = &mut self.core;
+        let Self { core, liveness, .. } = self;
         // Each role ignores the responses to requests that the node sent in a previous role.
         match &mut self.role {
             Role::Follower(follower) => match message {
                 Message::AppendEntries(m) => follower.on_append_entries(core, from, m),
-                Message::Heartbeat(m) => follower.on_heartbeat(core, now, from, m),
+                Message::Heartbeat(m) => follower.on_heartbeat(core, liveness, now, from, m),
                 Message::InstallSnapshot(m) => follower.on_install_snapshot(core, from, m),
-                Message::RequestVote(m) => follower.on_request_vote(core, now, from, &m),
+                Message::RequestVote(m) => follower.on_request_vote(core, liveness, now, from, &m),
                 Message::ReadIndexResponse(m) => {
-                    follower.on_read_index_response(core, now, from, m)
+                    follower.on_read_index_response(core, liveness, now, from, m)
                 }
                 Message::TimeoutNow(_) => follower.on_timeout_now(core, from),
                 Message::PreVoteResponse(m) => return follower.on_pre_vote_response(from, m),
-                Message::ReadIndex(m) => follower.on_read_index(core, from, m),
+                Message::ReadIndex(m) => on_accusation(core, liveness, from, m),
                 Message::HeartbeatResponse(m) => core.note_late_response(now, from, m.round),
                 _ => {}
             },
@@ -297,7 +298,9 @@ impl Raft {
         }
         self.core.end_old_leadership();
         match &mut self.role {
-            Role::Follower(follower) => follower.follow(&mut self.core, now, from),
+            Role::Follower(follower) => {
+                follower.follow(&mut self.core, &mut self.liveness, now, from)
+            }
             _ => false,
         }
     }
@@ -305,12 +308,10 @@ impl Raft {
     /// Handles all timeouts that have expired by `now`.
     pub fn tick(&mut self, now: Instant) {
         self.core.timeouts.forget_old(now);
-        if let Role::Follower(follower) = &mut self.role {
-            follower.check_suspicion(&mut self.core, now);
-        }
+        self.check_suspicion(now);
         self.respond_to_held(now);
         let transition = match &mut self.role {
-            Role::Follower(follower) => follower.tick(&mut self.core, now),
+            Role::Follower(follower) => follower.tick(&mut self.core, &mut self.liveness, now),
             // An installed snapshot may have removed this node from the voters.
             Role::Candidate(_) if !self.core.is_voter() => Transition::Follower,
             Role::Candidate(_) if !self.core.is_hard_state_durable() => Transition::Stay,
@@ -323,7 +324,7 @@ impl Raft {
     /// Returns the time by which `tick` must be called next. Calling it earlier is harmless.
     pub fn next_deadline(&self) -> Instant {
         match &self.role {
-            Role::Follower(follower) => follower.next_deadline(&self.core),
+            Role::Follower(follower) => follower.next_deadline(&self.core, &self.liveness),
             Role::Candidate(_) if !self.core.is_hard_state_durable() => Instant::MAX,
             Role::Candidate(candidate) => candidate.next_deadline(),
             Role::Leader(leader) => leader.next_deadline(&self.core),
@@ -377,8 +378,7 @@ impl Raft {
     /// that `from` has applied. A heartbeat would report the commit only a sync and a round trip
     /// later, once the follower has acknowledged the entry.
     pub fn on_leader_applied(&mut self, from: Member, term: Term, index: LogIndex) {
-        let is_followed = !self.is_leader() && self.leader() == Some(from);
-        if is_followed && self.core.log.term_at(index) == Some(term) {
+        if self.follows(from) && self.core.log.term_at(index) == Some(term) {
             self.core.log.commit_to(index);
         }
     }
@@ -399,13 +399,13 @@ impl Raft {
     }
 
     fn become_follower(&mut self, now: Instant) -> Transition {
-        let heard_at = match &self.role {
-            Role::Follower(_) => unreachable!("a follower cannot transition to follower"),
-            Role::Candidate(candidate) => candidate.campaign().last_heard,
-            Role::Leader(_) => now,
-        };
-        let follower = Follower::new(&mut self.core, now, heard_at);
-        if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Follower(follower)) {
+        assert!(
+            !matches!(self.role, Role::Follower(_)),
+            "a follower cannot transition to follower"
+        );
+        let left = std::mem::replace(&mut self.role, Role::Follower(Follower::default()));
+        self.liveness.on_follower(&mut self.core, now, matches!(left, Role::Leader(_)));
+        if let Role::Leader(leader) = left {
             leader.step_down(&mut self.core, now);
         }
         Transition::Stay
@@ -447,10 +447,9 @@ impl Raft {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("the node must be a follower");
         };
-        follower.forget_leader(&mut self.core);
-        let last_heard = follower.timer.heard_at();
+        follower.forget_leader(&mut self.core, &mut self.liveness);
         self.respond_to_held(now);
-        Campaign { cause, last_heard, noticed: now, tries: 0, late_rounds: 0 }
+        Campaign { cause, noticed: now, tries: 0, late_rounds: 0 }
     }
 
     fn become_leader(&mut self, now: Instant) -> Transition {
@@ -465,8 +464,8 @@ impl Raft {
         );
         self.core.durable.led_before = None;
         self.core.events.push(RaftEvent::Won { term: self.core.term() });
-        let Campaign { cause, last_heard, noticed, .. } = candidate.campaign();
-        let timeline = Timeline { cause, last_heard, noticed, won: now };
+        let Campaign { cause, noticed, .. } = candidate.campaign();
+        let timeline = Timeline { cause, last_heard: self.liveness.heard_at(), noticed, won: now };
         self.role = Role::Leader(Leader::new(&mut self.core, now, timeline));
         Transition::Stay
     }

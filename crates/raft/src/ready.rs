@@ -293,7 +293,9 @@ impl Raft {
         }
         match &mut self.role {
             Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
-            Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
+            Role::Follower(follower) => {
+                follower.send_requests(&mut self.core, &mut self.liveness, now)
+            }
             Role::Candidate(_) => {}
         }
         self.core.outbox.take_messages()
@@ -338,15 +340,15 @@ impl Raft {
         if let Role::Follower(follower) = &mut self.role
             && follower.leader().is_some()
         {
-            follower.timer.extend(self.core.election_min().saturating_sub(timeout_before));
+            self.liveness.timer.extend(self.core.election_min().saturating_sub(timeout_before));
         }
         let has_voted = before != mark.hard_state && mark.hard_state.voted_for.is_some();
         let transition = match &mut self.role {
             Role::Candidate(candidate) if self.core.is_hard_state_durable() => {
                 candidate.on_local_vote_durable(&mut self.core, now)
             }
-            Role::Follower(follower) if has_voted => {
-                follower.timer.on_vote_durable(&mut self.core, now);
+            Role::Follower(_) if has_voted => {
+                self.liveness.timer.on_vote_durable(&mut self.core, now);
                 Transition::Stay
             }
             _ => Transition::Stay,

@@ -77,7 +77,10 @@ impl Raft {
 
     fn postpone_campaign(&mut self, until: Instant) {
         match &mut self.role {
-            Role::Follower(follower) => follower.postpone(&mut self.core, until),
+            Role::Follower(follower) => {
+                follower.forget_leader(&mut self.core, &mut self.liveness);
+                self.liveness.timer.postpone(until);
+            }
             Role::Candidate(candidate) => candidate.postpone(until),
             Role::Leader(_) => {}
         }

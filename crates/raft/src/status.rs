@@ -5,6 +5,7 @@ use litemap::LiteMap;
 use super::candidate::Phase;
 use super::core::Core;
 use super::latency::WriteLatency;
+use super::liveness::Liveness;
 use super::node::{Raft, Role};
 use super::timeouts::Stall;
 use kvstore_core::time::{Duration, Instant};
@@ -20,12 +21,13 @@ use kvstore_wire::raft::RoleName;
 pub struct Status<'a> {
     pub(super) core: &'a Core,
     pub(super) role: &'a Role,
+    pub(super) liveness: &'a Liveness,
 }
 
 impl Raft {
     /// Returns a read-only view of this node and, on a leader, of its followers.
     pub fn status(&self) -> Status<'_> {
-        Status { core: &self.core, role: &self.role }
+        Status { core: &self.core, role: &self.role, liveness: &self.liveness }
     }
 }
 
@@ -121,7 +123,7 @@ impl<'a> Status<'a> {
         let core = self.core;
         let has_role_work = match self.role {
             Role::Leader(leader) => leader.has_work(core, now),
-            Role::Follower(follower) => follower.wants_request(core, now),
+            Role::Follower(follower) => follower.has_requests(core, self.liveness, now),
             Role::Candidate(_) => false,
         };
         has_role_work || !core.outbox.messages.is_empty() || !core.snapshot_inputs.is_empty()
@@ -161,6 +163,6 @@ impl<'a> Status<'a> {
     pub fn hears_leader(self, now: Instant) -> bool {
         let Role::Follower(follower) = self.role else { return false };
         follower.leader().is_some()
-            && now.since(follower.timer.heard_at()) < self.core.config.heartbeat * 2
+            && now.since(self.liveness.heard_at()) < self.core.config.heartbeat * 2
     }
 }

@@ -17,8 +17,10 @@
 //! leader's death, the voter rejects it, and responds again once it has the evidence too. If the
 //! voter has the longer log, the voter starts its own pre-vote early.
 
+use super::liveness::{Sign, Waiting};
 use super::log::Position;
 use super::node::{Raft, Role};
+use super::ready::Cause;
 use super::status::Status;
 use kvstore_core::time::Instant;
 use kvstore_wire::entry::Member;
@@ -47,7 +49,9 @@ impl Status<'_> {
     /// transfer.
     pub fn is_sticky(self, now: Instant) -> bool {
         match self.role {
-            Role::Follower(follower) => follower.is_sticky(now, self.core),
+            Role::Follower(follower) => {
+                follower.leader().is_some() && self.liveness.has_recent_contact(self.core, now)
+            }
             Role::Candidate(_) => false,
             Role::Leader(leader) => {
                 leader.has_fresh_quorum(self.core, now, self.core.election_min())
@@ -57,46 +61,91 @@ impl Status<'_> {
 }
 
 impl Raft {
+    /// Reports whether callers wait for the leader. Call this before taking a turn's messages.
+    pub fn set_waiting(&mut self, waiting: Waiting) {
+        self.liveness.suspicion.set_waiting(waiting);
+    }
+
+    /// Reports a message of any kind from `from`. One from the leader ends any suspicion, even if it
+    /// is not passed to [`Self::step`].
+    pub fn on_alive(&mut self, now: Instant, from: Member) {
+        self.on_sign(now, from, Sign::OtherMessage);
+    }
+
+    /// Passes on a `sign` of the life of `from`, if this node follows it.
+    fn on_sign(&mut self, now: Instant, from: Member, sign: Sign) {
+        if self.follows(from) {
+            self.liveness.on_sign(&mut self.core, now, from, sign);
+        }
+    }
+
+    pub(super) fn follows(&self, member: Member) -> bool {
+        matches!(&self.role, Role::Follower(follower) if follower.leader() == Some(member))
+    }
+
     /// Reports a change in the link to `peer`.
     pub fn on_link(&mut self, now: Instant, peer: Member, event: LinkEvent) {
         let core = &mut self.core;
         match event {
             LinkEvent::Up => {
                 core.links.insert(peer, now);
+                match &mut self.role {
+                    Role::Leader(leader) => leader.on_link_up(core, now, peer),
+                    Role::Follower(it) if it.leader().is_none() => {
+                        self.liveness.timer.resume(core, now)
+                    }
+                    _ => self.on_sign(now, peer, Sign::LinkUp),
+                }
+                self.respond_to_held(now);
             }
             LinkEvent::Down => {
                 core.links.remove(&peer);
                 core.quarantined.remove(&peer);
-                core.suspicion.on_link_down(peer);
+                self.liveness.suspicion.on_link_down(peer);
+                match &mut self.role {
+                    Role::Leader(leader) => leader.on_link_down(peer),
+                    _ => self.on_sign(now, peer, Sign::LinkDown),
+                }
             }
-            LinkEvent::PeerDead => {}
+            LinkEvent::PeerDead => {
+                match &mut self.role {
+                    Role::Leader(leader) => leader.on_peer_dead(peer),
+                    _ => self.presume_dead(now, peer, Cause::LostConnection),
+                }
+                self.respond_to_held(now);
+            }
         }
-        match &mut self.role {
-            Role::Follower(follower) => match event {
-                LinkEvent::Up => {
-                    follower.on_link_up(core, now, peer);
-                    self.respond_to_held(now);
-                }
-                LinkEvent::Down => follower.on_link_down(core, now, peer),
-                LinkEvent::PeerDead => {
-                    follower.on_peer_dead(core, now, peer);
-                    self.respond_to_held(now);
-                }
-            },
-            Role::Candidate(_) => {}
-            Role::Leader(leader) => match event {
-                LinkEvent::Up => leader.on_link_up(core, now, peer),
-                LinkEvent::Down => leader.on_link_down(peer),
-                LinkEvent::PeerDead => leader.on_peer_dead(peer),
-            },
+    }
+
+    /// Gives up on a leader that has not responded to a probe in time.
+    pub(super) fn check_suspicion(&mut self, now: Instant) {
+        if let Role::Follower(follower) = &self.role
+            && let Some(leader) = follower.leader()
+            && self.liveness.has_fallen_silent(&mut self.core, now, leader)
+        {
+            self.presume_dead(now, leader, Cause::Timeout);
+        }
+    }
+
+    /// Forgets `peer` and schedules an early pre-vote, if this node follows it.
+    fn presume_dead(&mut self, now: Instant, peer: Member, cause: Cause) {
+        if let Role::Follower(follower) = &mut self.role
+            && follower.leader() == Some(peer)
+        {
+            follower.forget_leader(&mut self.core, &mut self.liveness);
+            self.liveness.timer.on_leader_dead(&self.core, now, peer, cause);
+            follower.pre_votes.on_leader_dead(now, self.core.config.heartbeat);
         }
     }
 
     /// Responds to the pre-votes that this follower delayed, once its attempt to reach the leader
     /// has a result or has timed out.
     pub(super) fn respond_to_held(&mut self, now: Instant) {
-        if let Role::Follower(follower) = &mut self.role {
-            for (from, pre_vote) in follower.take_decided(now) {
+        self.liveness.expire_doubt(now);
+        if let Role::Follower(follower) = &mut self.role
+            && !self.liveness.is_undecided()
+        {
+            for (from, pre_vote) in follower.pre_votes.take() {
                 self.on_pre_vote(now, from, pre_vote);
             }
         }
@@ -108,9 +157,8 @@ impl Raft {
     /// read.
     pub fn on_unread(&mut self, now: Instant, from: Member) {
         match &mut self.role {
-            Role::Follower(follower) => follower.on_unread(&mut self.core, now, from),
             Role::Leader(leader) => leader.note_contact(now, from),
-            Role::Candidate(_) => {}
+            _ => self.on_sign(now, from, Sign::Unread),
         }
     }
 
@@ -119,8 +167,8 @@ impl Raft {
     /// entries for the minimum election timeout, it ignores [`Self::on_unread`] until it hears from
     /// a leader again or reconnects to it.
     pub fn on_drained(&mut self, now: Instant, from: Member) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.on_drained(now, from, &self.core);
+        if self.follows(from) {
+            self.liveness.on_drained(&self.core, now);
         }
     }
 
@@ -129,8 +177,8 @@ impl Raft {
     /// queued behind thousands of them, and a read can end between any two. So the bytes that
     /// follow such a message count as contact, even after [`Self::on_drained`].
     pub fn on_still_leading(&mut self, from: Member) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.on_still_leading(from);
+        if self.follows(from) {
+            self.liveness.on_still_leading();
         }
     }
 
@@ -139,8 +187,10 @@ impl Raft {
     /// has sent no heartbeats to respond to, and nodes that share a host stall together.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         match &mut self.role {
-            Role::Follower(follower) => follower.on_stalled(began, now, &mut self.core),
-            Role::Candidate(_) => {}
+            Role::Follower(follower) if let Some(leader) = follower.leader() => {
+                self.liveness.on_sign(&mut self.core, now, leader, Sign::Stall { began });
+            }
+            Role::Follower(_) | Role::Candidate(_) => {}
             Role::Leader(leader) => leader.on_stalled(began, now, &self.core),
         }
     }
@@ -155,9 +205,9 @@ impl Raft {
         let is_sticky = self.status().is_sticky(now);
         if let Role::Follower(follower) = &mut self.role
             && is_sticky
-            && follower.is_undecided()
+            && self.liveness.is_undecided()
         {
-            follower.hold(from, message);
+            follower.pre_votes.hold(from, message);
             return;
         }
         let candidate = Position { index: message.last_log_index, term: message.last_log_term };
@@ -175,9 +225,9 @@ impl Raft {
             self.wait_for_rival(now);
         } else if let Role::Follower(follower) = &mut self.role {
             if is_sticky {
-                follower.on_rejected_for_leader(now, from, message);
+                follower.pre_votes.on_rejected_for_leader(now, from, message);
             } else {
-                follower.timer.on_rejected_as_outdated(&self.core, from);
+                self.liveness.timer.on_rejected_as_outdated(&self.core, from);
             }
         }
     }

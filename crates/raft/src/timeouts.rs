@@ -54,9 +54,8 @@ pub struct Stall {
 #[derive(Debug, Default)]
 pub(super) struct Timeouts {
     stalls: Vec<Stall>,
-    /// When this node last heard from the leader of the current term or, if it was that leader,
-    /// from a quorum.
-    pub(super) contact_at: Option<Instant>,
+    /// When this node last heard from a quorum, if it has stepped down in the current term.
+    pub(super) quorum_heard_at: Option<Instant>,
 }
 
 impl Timeouts {

@@ -23,12 +23,12 @@ impl Raft {
     pub fn withdraw(&mut self, now: Instant) {
         self.core.is_withdrawn = true;
         match &mut self.role {
-            Role::Follower(follower) => follower.forget_leader(&mut self.core),
+            Role::Follower(follower) => follower.forget_leader(&mut self.core, &mut self.liveness),
             Role::Candidate(_) | Role::Leader(_) => self.transition(now, Transition::Follower),
         }
         self.respond_to_held(now);
         self.core.outbox.forget_promises();
-        self.core.timeouts.contact_at = None;
+        self.core.timeouts.quorum_heard_at = None;
         // Stop timing the write in flight. It may never complete, which must not be mistaken for a
         // hung disk.
         self.core.latency = WriteLatency::default();
@@ -37,8 +37,8 @@ impl Raft {
     /// Makes a withdrawn node take part again.
     pub fn rejoin(&mut self, now: Instant) {
         self.core.is_withdrawn = false;
-        if let Role::Follower(follower) = &mut self.role {
-            follower.timer.begin_to_wait(&mut self.core, now);
+        if let Role::Follower(_) = self.role {
+            self.liveness.begin_to_wait(&mut self.core, now);
         }
     }
 }

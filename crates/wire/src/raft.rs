@@ -189,7 +189,8 @@ pub struct HeartbeatResponse {
     pub round: u64,
 }
 
-/// A follower's request for the index at which it may serve a linearizable read.
+/// A follower's request for the index at which it may serve a linearizable read. A follower also
+/// sends it to probe its leader, and to accuse that leader before the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
     /// The follower's current term. It shows that the follower had voted in no later term when its

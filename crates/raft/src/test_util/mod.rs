@@ -100,7 +100,7 @@ impl Raft {
     /// would start next. Returns `None` on a leader.
     pub fn election_cause(&self) -> Option<Cause> {
         match &self.role {
-            Role::Follower(follower) => Some(follower.timer.cause()),
+            Role::Follower(_) => Some(self.liveness.timer.cause()),
             Role::Candidate(candidate) => Some(candidate.campaign().cause),
             Role::Leader(_) => None,
         }

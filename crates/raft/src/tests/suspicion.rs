@@ -184,7 +184,7 @@ fn leader_that_has_not_been_measured_gets_the_whole_timeout() {
 #[test]
 fn late_heartbeat_lengthens_the_wait_for_a_few_seconds() {
     let mut cluster = measured(3);
-    let wait = |cluster: &Cluster| cluster.raft(FIRST).core.wait_for(member(LEADER));
+    let wait = |cluster: &Cluster| wait_for(cluster.raft(FIRST), member(LEADER));
     assert_eq!(wait(&cluster), Some(millis(7)));
     let late = cluster.raft(LEADER).next_deadline().since(cluster.now) + millis(10);
     pause_leader(&mut cluster, late, millis(4_000));
@@ -222,7 +222,7 @@ fn false_alarm_lasts_for_half_an_hour_but_a_real_freeze_does_not() {
         assert_eq!(cluster.leader(), Some(FIRST));
         cluster
     };
-    let wait = |cluster: &Cluster| cluster.raft(SECOND).core.wait_for(member(FIRST));
+    let wait = |cluster: &Cluster| wait_for(cluster.raft(SECOND), member(FIRST));
     assert_eq!(wait(&after_pause(300)), Some(millis(7)));
     let mut cluster = after_pause(60);
     let waits = [29, 2, 31].map(|minutes| {
@@ -249,4 +249,8 @@ fn leader_that_rejects_a_probe_has_caused_no_false_alarm() {
     cluster.elapse(millis(200));
     assert_eq!(cluster.leader(), Some(FIRST));
     assert!(!cluster.events.iter().any(|(_, event)| matches!(event, RaftEvent::FalseAlarm { .. })));
+}
+
+fn wait_for(raft: &Raft, leader: Member) -> Option<Duration> {
+    raft.liveness.suspicion.wait_for(&raft.core, leader)
 }

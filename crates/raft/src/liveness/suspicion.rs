@@ -4,14 +4,14 @@
 //! sooner, but cost CPU time all day. So a follower instead *probes* its leader when a caller has
 //! been [waiting](Waiting) and the leader is quiet:
 //!
-//! 1. It sends a ReadIndex request to the leader, which responds without waiting for its disk.
-//! 2. It sends the same request to the other voters, which then probe the leader too.
+//! 1. It sends a *probe* to the leader, which responds without waiting for its disk.
+//! 2. It sends an *accusation* to the other voters, which then probe the leader too.
 //! 3. Any message from the leader ends the suspicion. If none arrives within the follower's *wait*,
 //!    the follower presumes that the leader is dead, as after a refused connection.
 //!
 //! A voter whose probe is answered keeps rejecting candidates, so only a leader that is silent
 //! towards a majority is replaced. A client can cause probes, but no more than two in each wait.
-//! Safety depends on none of this, for the reasons in [`stickiness`](super::stickiness).
+//! Safety depends on none of this, for the reasons in [`stickiness`](crate::stickiness).
 //!
 //! # The wait
 //!
@@ -24,9 +24,8 @@
 //! A wait of more than half the election timeout would gain little, so only the timer then detects
 //! a failure. Two false alarms in a row always lead there.
 
-use super::core::Core;
-use super::node::Raft;
-use super::ready::RaftEvent;
+use crate::core::Core;
+use crate::ready::RaftEvent;
 use kvstore_core::time::{Duration, Instant, RecentMax};
 use kvstore_core::types::Term;
 use kvstore_wire::entry::Member;
@@ -60,7 +59,18 @@ pub enum Waiting {
     BehindLargeRequest,
 }
 
-/// A ReadIndex request that measures the leader's response time.
+/// The result of a suspicion so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// The leader is not suspected, or its wait has not passed.
+    Short,
+    /// This process has woken late. The leader may share its machine, and have been paused too.
+    Unproven,
+    /// The leader has been silent for the whole wait.
+    Complete,
+}
+
+/// A request that measures the leader's response time.
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     request: u64,
@@ -77,12 +87,10 @@ struct RoundTrip {
 
 /// What a node has measured of its leaders, and whether it suspects the current one.
 #[derive(Debug)]
-pub(super) struct Suspicion {
+pub(crate) struct Suspicion {
     waiting: Waiting,
-    /// Whether another member suspects the leader, and this node has yet to probe it.
-    is_prompted: bool,
-    /// When this node last had a sign of life from the leader.
-    heard_at: Instant,
+    /// Whether another member has accused the leader, and this node has yet to probe it.
+    is_accused: bool,
     /// When this node probed the leader for a caller, if it has heard nothing since.
     since: Option<Instant>,
     /// The last leader that this node gave up on because of a probe, and when it sent that probe.
@@ -103,8 +111,7 @@ impl Default for Suspicion {
     fn default() -> Self {
         Self {
             waiting: Waiting::No,
-            is_prompted: false,
-            heard_at: Instant::ZERO,
+            is_accused: false,
             since: None,
             abandoned: None,
             delays: RecentMax::new(DELAY_MEMORY),
@@ -117,178 +124,162 @@ impl Default for Suspicion {
     }
 }
 
-impl Raft {
-    /// Reports whether callers wait for the leader. Call this before taking a turn's messages.
-    pub fn set_waiting(&mut self, waiting: Waiting) {
-        self.core.suspicion.waiting = waiting;
-        self.core.suspicion.since.take_if(|_| waiting == Waiting::BehindLargeRequest);
+impl Suspicion {
+    pub(crate) fn set_waiting(&mut self, waiting: Waiting) {
+        self.waiting = waiting;
+        self.since.take_if(|_| waiting == Waiting::BehindLargeRequest);
     }
 
-    /// Reports a message of any kind from `from`. One from the leader ends any suspicion, even if it
-    /// is not passed to [`Self::step`].
-    pub fn on_alive(&mut self, now: Instant, from: Member) {
-        if self.leader() == Some(from) {
-            self.core.suspicion.on_sign_of_life(now);
-        }
-    }
-}
-
-/// The rules that depend on the rest of a node's state.
-impl Core {
     /// Returns how long `leader` may leave a probe without a response, or `None` if only the
     /// election timer may replace it.
-    pub(super) fn wait_for(&self, leader: Member) -> Option<Duration> {
-        let Suspicion { waiting, delays, false_alarms, round_trip, .. } = &self.suspicion;
-        let round_trip = round_trip.filter(|round_trip| round_trip.term == self.term())?;
-        let delay = round_trip.length.max(self.latency.typical()).max(delays.get());
+    pub(crate) fn wait_for(&self, core: &Core, leader: Member) -> Option<Duration> {
+        let Suspicion { waiting, delays, false_alarms, round_trip, .. } = self;
+        let round_trip = round_trip.filter(|round_trip| round_trip.term == core.term())?;
+        let delay = round_trip.length.max(core.latency.typical()).max(delays.get());
         let wait = MIN_WAIT.max(delay * DELAY_FACTOR).max(false_alarms.get() * FALSE_ALARM_FACTOR);
         let is_useful = *waiting != Waiting::BehindLargeRequest
-            && wait <= self.config.election_min / 2
-            && self.timeouts.recurring().is_none()
-            && self.links.contains_key(&leader)
-            && self.least_wait(leader).is_zero();
+            && wait <= core.config.election_min / 2
+            && core.timeouts.recurring().is_none()
+            && core.links.contains_key(&leader)
+            && core.least_wait(leader).is_zero();
         is_useful.then_some(wait)
     }
 
     /// Returns when to probe `leader` for a caller, or [`Instant::MAX`] if that is not needed. The
-    /// follower's reads have waited since `reads_since`.
-    pub(super) fn probe_due_at(&self, leader: Member, reads_since: Option<Instant>) -> Instant {
-        let suspicion = &self.suspicion;
-        let waiting_since = match (suspicion.waiting, reads_since) {
-            _ if suspicion.since.is_some() => return Instant::MAX,
-            _ if suspicion.is_prompted => Instant::ZERO,
+    /// follower's reads have waited since `reads_since`, and its last sign of life was at `sign_at`.
+    pub(super) fn probe_due_at(
+        &self,
+        core: &Core,
+        leader: Member,
+        reads_since: Option<Instant>,
+        sign_at: Instant,
+    ) -> Instant {
+        let waiting_since = match (self.waiting, reads_since) {
+            _ if self.since.is_some() => return Instant::MAX,
+            _ if self.is_accused => Instant::ZERO,
             (Waiting::Since(since), reads) => reads.map_or(since, |reads| reads.min(since)),
             (_, Some(reads)) => reads,
             (_, None) => return Instant::MAX,
         };
-        let quiet_since = waiting_since.max(suspicion.heard_at);
-        self.wait_for(leader).map_or(Instant::MAX, |wait| quiet_since + wait / 2)
+        let quiet_since = waiting_since.max(sign_at);
+        self.wait_for(core, leader).map_or(Instant::MAX, |wait| quiet_since + wait / 2)
     }
 
     /// Returns when the suspicion of `leader` becomes a presumption of its death, or
     /// [`Instant::MAX`] if there is none. A learner would only lose its leader, so it keeps waiting.
-    pub(super) fn suspicion_ends_at(&self, leader: Member) -> Instant {
-        let since = self.suspicion.since.filter(|_| self.is_voter());
-        since.and_then(|since| Some(since + self.wait_for(leader)?)).unwrap_or(Instant::MAX)
+    pub(super) fn ends_at(&self, core: &Core, leader: Member) -> Instant {
+        let since = self.since.filter(|_| core.is_voter());
+        since.and_then(|since| Some(since + self.wait_for(core, leader)?)).unwrap_or(Instant::MAX)
     }
 
-    /// Returns whether `leader` has been silent for the whole wait.
-    ///
-    /// If this process has woken late, it waits once more. The leader may share its machine, and
-    /// have been paused too.
-    pub(super) fn has_fallen_silent(&mut self, now: Instant, leader: Member) -> bool {
-        let ends_at = self.suspicion_ends_at(leader);
+    /// Returns how long `leader` has been silent.
+    pub(super) fn judge(&mut self, core: &Core, now: Instant, leader: Member) -> Silence {
+        let ends_at = self.ends_at(core, leader);
         let lateness = now.since(ends_at);
         if lateness > MIN_WAIT / 2 {
-            self.record_delay(now, lateness);
-            self.suspicion.on_sign_of_life(now);
-            return false;
+            self.record_delay(core, now, lateness);
+            return Silence::Unproven;
         }
-        let is_silent = now >= ends_at;
-        if is_silent {
-            self.suspicion.abandoned = self.suspicion.since.map(|since| (leader, since));
+        if now < ends_at {
+            return Silence::Short;
         }
-        is_silent
+        self.abandoned = self.since.map(|since| (leader, since));
+        Silence::Complete
     }
 
     /// Times a round of heartbeats, and returns whether to measure the round trip now.
-    pub(super) fn time_heartbeat(&mut self, now: Instant) -> bool {
-        if !self.config.detects_on_demand {
+    pub(crate) fn time_heartbeat(&mut self, core: &Core, now: Instant) -> bool {
+        if !core.config.detects_on_demand {
             return false;
         }
-        if let Some(previous) = self.suspicion.heartbeat_at.replace(now) {
-            self.record_delay(now, now.since(previous + self.config.heartbeat));
+        if let Some(previous) = self.heartbeat_at.replace(now) {
+            self.record_delay(core, now, now.since(previous + core.config.heartbeat));
         }
-        let (timeout, suspicion) = (self.config.election_max, &mut self.suspicion);
+        let timeout = core.config.election_max;
         // Only a sample lets old false alarms expire.
-        suspicion.false_alarms.record(now, Duration::ZERO);
-        if suspicion.probe.take_if(|probe| now.since(probe.sent_at) > timeout).is_some() {
-            suspicion.round_trip = None;
+        self.false_alarms.record(now, Duration::ZERO);
+        if self.probe.take_if(|probe| now.since(probe.sent_at) > timeout).is_some() {
+            self.round_trip = None;
         }
-        now >= *suspicion.warm_at.get_or_insert(now + WARM_UP)
-            && suspicion.probe.is_none()
-            && self.needs_round_trip(now)
+        now >= *self.warm_at.get_or_insert(now + WARM_UP)
+            && self.probe.is_none()
+            && self.needs_round_trip(core, now)
             // A new leader responds to a probe only once an entry of its term is committed.
-            && self.log.term_at(self.log.committed()) == Some(self.term())
+            && core.log.term_at(core.log.committed()) == Some(core.term())
     }
 
-    fn needs_round_trip(&self, now: Instant) -> bool {
-        self.suspicion.round_trip.is_none_or(|RoundTrip { term, measured_at, .. }| {
-            term != self.term() || now >= measured_at + MEASURING_PERIOD
+    fn needs_round_trip(&self, core: &Core, now: Instant) -> bool {
+        self.round_trip.is_none_or(|RoundTrip { term, measured_at, .. }| {
+            term != core.term() || now >= measured_at + MEASURING_PERIOD
         })
     }
 
-    /// Times the leader's response to the ReadIndex request with this number.
-    pub(super) fn time_response(&mut self, now: Instant, request: u64) {
-        let Some(probe) = self.suspicion.probe.take_if(|probe| probe.request <= request) else {
+    /// Times the leader's response to the request with this number.
+    pub(super) fn time_response(&mut self, core: &Core, now: Instant, request: u64) {
+        let Some(probe) = self.probe.take_if(|probe| probe.request <= request) else {
             return;
         };
         let length = now.since(probe.sent_at);
-        if !self.record_delay(now, length) {
-            self.suspicion.round_trip = None;
-        } else if self.needs_round_trip(now) {
-            self.suspicion.round_trip =
-                Some(RoundTrip { term: self.term(), length, measured_at: now });
+        if !self.record_delay(core, now, length) {
+            self.round_trip = None;
+        } else if self.needs_round_trip(core, now) {
+            self.round_trip = Some(RoundTrip { term: core.term(), length, measured_at: now });
         }
     }
 
     /// Records a false alarm if `from` was presumed dead too early. Call this for every message,
     /// whatever its term.
-    pub(super) fn check_for_false_alarm(&mut self, now: Instant, from: Member) {
-        if let Some((_, since)) = self.suspicion.abandoned.take_if(|(leader, _)| *leader == from)
-            && now.since(since) <= self.config.election_max
+    pub(crate) fn check_for_false_alarm(&mut self, core: &mut Core, now: Instant, from: Member) {
+        if let Some((_, since)) = self.abandoned.take_if(|(leader, _)| *leader == from)
+            && now.since(since) <= core.config.election_max
         {
-            self.suspicion.false_alarms.record(now, now.since(since));
-            self.events.push(RaftEvent::FalseAlarm { leader: from, silence: now.since(since) });
+            self.false_alarms.record(now, now.since(since));
+            core.events.push(RaftEvent::FalseAlarm { leader: from, silence: now.since(since) });
         }
     }
 
     /// Records a delay, unless the election timer would have ended it too. Returns whether it did.
-    fn record_delay(&mut self, now: Instant, delay: Duration) -> bool {
-        let is_short = delay <= self.config.election_max;
+    fn record_delay(&mut self, core: &Core, now: Instant, delay: Duration) -> bool {
+        let is_short = delay <= core.config.election_max;
         if is_short {
-            self.suspicion.delays.record(now, delay);
+            self.delays.record(now, delay);
         }
         is_short
     }
-}
 
-impl Suspicion {
     /// Ends any suspicion, because the leader is alive or this node could not have heard it.
-    pub(super) fn on_sign_of_life(&mut self, now: Instant) {
-        self.heard_at = now;
+    pub(super) fn end(&mut self) {
         self.since = None;
-        self.is_prompted = false;
+        self.is_accused = false;
     }
 
     /// Notes that another member suspects the leader.
-    pub(super) fn on_prompted(&mut self) {
-        self.is_prompted = true;
+    pub(crate) fn on_accusation(&mut self) {
+        self.is_accused = true;
     }
 
-    /// Begins to suspect the leader, and returns whether the other voters must be prompted. They
-    /// already are if one of them has prompted this node.
+    /// Begins to suspect the leader, and returns whether to accuse it. That is not needed
+    /// if another voter has.
     pub(super) fn begin(&mut self, now: Instant) -> bool {
         self.since = Some(now);
-        !self.is_prompted
+        !self.is_accused
     }
 
-    /// Starts to time the ReadIndex request with this number, unless an earlier one is being timed.
-    pub(super) fn on_probe_sent(&mut self, now: Instant, request: u64) {
+    /// Starts to time the probe with this number, unless an earlier one is being timed.
+    pub(crate) fn on_probe_sent(&mut self, now: Instant, request: u64) {
         self.probe.get_or_insert(Probe { request, sent_at: now });
     }
 
     /// Discards the state that concerns the previous leader.
     pub(super) fn forget_leader(&mut self) {
-        self.since = None;
-        self.is_prompted = false;
+        self.end();
         self.heartbeat_at = None;
         self.probe = None;
     }
 
     /// Notes that the link to `peer` is down. Its next message may come from a new process, which
     /// would not show that the old one was alive.
-    pub(super) fn on_link_down(&mut self, peer: Member) {
+    pub(crate) fn on_link_down(&mut self, peer: Member) {
         self.abandoned.take_if(|(leader, _)| *leader == peer);
     }
 }
