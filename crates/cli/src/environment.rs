@@ -15,7 +15,10 @@ use strsim::damerau_levenshtein;
 use thiserror::Error;
 
 use super::ENDPOINTS_VARIABLE;
-use super::tls::DIAL_VARIABLES;
+
+/// The environment variables for `--cacert`, `--cert` and `--key`, which all programs that dial
+/// share.
+pub(super) const DIAL_VARIABLES: [&str; 3] = ["KVSTORE_CACERT", "KVSTORE_CERT", "KVSTORE_KEY"];
 
 /// The start of the name of every variable that this project reads.
 const PROJECT_PREFIX: &str = "KVSTORE";

@@ -7,11 +7,8 @@ use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use kvstore_tls::{Credential, CredentialError, CredentialFiles, Policy};
 
+use super::environment::DIAL_VARIABLES;
 use super::{Scheme, VariableError};
-
-/// The environment variables for `--cacert`, `--cert` and `--key`, which all programs that dial
-/// share.
-pub(super) const DIAL_VARIABLES: [&str; 3] = ["KVSTORE_CACERT", "KVSTORE_CERT", "KVSTORE_KEY"];
 
 /// The options of a program that dials nodes.
 #[derive(Clone, Debug, Default, Args)]

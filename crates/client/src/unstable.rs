@@ -6,15 +6,10 @@ pub use crate::blocking::Admin;
 pub use crate::core::dispatcher;
 pub use crate::core::leases::{MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 pub use crate::driver::{connection, system_random};
-pub use crate::operations::NodeView;
+pub use crate::operations::{DELETE_ALL_ADVICE, GRANT_ADVICE, NodeView};
 pub use crate::shared::LocalNode;
 pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};
 use crate::{AsyncClient, AsyncMirror, Error};
-
-/// The end of the rejection of a delete by an empty prefix. A program adds its own name for that call.
-pub const DELETE_ALL_ADVICE: &str = "Deleting all keys is a call of its own";
-/// The end of the rejection of a new user's prefix. A program adds its own names for those calls.
-pub const GRANT_ADVICE: &str = "grant the prefix to a role";
 
 /// Returns `options` for a client of `node`, which runs in this process.
 #[must_use]

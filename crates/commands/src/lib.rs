@@ -20,6 +20,7 @@ mod commands;
 mod events;
 mod export_file;
 mod failure;
+mod fields;
 mod held_locks;
 mod import_file;
 mod listing;

@@ -9,7 +9,7 @@ use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
 use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning, WarningKind};
 use serde_json::{Value, json};
 
-use crate::output::no_fields;
+use crate::fields::no_fields;
 
 const HEAD: [&str; 11] = [
     "ID", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "FREE",

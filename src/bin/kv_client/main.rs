@@ -8,7 +8,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod arguments;
-mod etcdctl;
 mod habits;
 mod operands;
 mod user;

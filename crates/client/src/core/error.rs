@@ -8,7 +8,7 @@ use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{StoreError, Txn};
 use thiserror::Error;
 
-use super::last_error::Absence;
+use super::absence::Absence;
 
 /// The unique id of a write. Any process that has it can retry the write without applying it twice.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,25 +6,10 @@ use kvstore_core::types::{ClusterId, Revision};
 use kvstore_net::{is_exhausted, tls_error};
 use kvstore_protocol::hello::{Reject, RejectReason};
 
+use super::absence::Absence;
 use super::error::{ConnectFailure, Error};
-use super::known_nodes::NO_CLUSTER;
-
-/// Evidence that no node of the client's cluster runs at an address. A timeout is no such evidence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Absence {
-    /// The machine refuses connections, or runs a node that has no data.
-    Vacant,
-    /// A node of another cluster responds, and its store is at this revision.
-    OtherCluster(ClusterId, Revision),
-}
-
-impl Absence {
-    /// Returns the cluster that responds at the address, if one does.
-    #[must_use]
-    pub fn other_cluster(self) -> Option<ClusterId> {
-        if let Self::OtherCluster(cluster, _) = self { Some(cluster) } else { None }
-    }
-}
+/// The error text for a node that has an empty data directory.
+pub(super) const NO_CLUSTER: &str = "in no cluster";
 
 /// The reason a node could not be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

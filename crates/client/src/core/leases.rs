@@ -13,7 +13,7 @@ use kvstore_protocol::client::{
 };
 use litemap::LiteMap;
 
-use super::dispatcher::CallId;
+use super::call_id::CallId;
 use super::error::{Error, Result};
 
 /// A lease is renewed this many times per TTL, so that one renewal can fail or be late without

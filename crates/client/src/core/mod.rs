@@ -7,7 +7,9 @@
 //! can resume on another node. `leases` schedules the renewals of leases. `pager` assembles the
 //! results that take several requests. `send_queue` limits the bytes on each connection.
 
+mod absence;
 mod attempts;
+mod call_id;
 mod cluster_clock;
 mod denial;
 pub mod dispatcher;

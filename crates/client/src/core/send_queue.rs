@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_protocol::client::Request;
 
-use super::dispatcher::CallId;
+use super::call_id::CallId;
 
 /// The size that a request counts as in addition to its keys and values, in bytes.
 const OVERHEAD_BYTES: u64 = 64;

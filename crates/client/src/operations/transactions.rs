@@ -4,7 +4,9 @@ use kvstore_protocol::client::{KeyRange, Op, Operation, Outcome, ResponseBody, T
 
 use super::AsyncClient;
 use crate::core::{Error, Pager, Rejection, Reply, Result};
-use crate::unstable::DELETE_ALL_ADVICE;
+
+/// The end of the rejection of a delete by an empty prefix. A program adds its own name for that call.
+pub const DELETE_ALL_ADVICE: &str = "Deleting all keys is a call of its own";
 
 /// Transactions.
 impl AsyncClient {

@@ -12,7 +12,9 @@ use super::{AsyncClient, copy};
 use crate::core::{Error, Rejection, Reply, Result};
 use crate::driver::check::check_key;
 use crate::driver::system_random;
-use crate::unstable::GRANT_ADVICE;
+
+/// The end of the rejection of a new user's prefix. A program adds its own names for those calls.
+pub const GRANT_ADVICE: &str = "grant the prefix to a role";
 
 /// Users and roles.
 ///

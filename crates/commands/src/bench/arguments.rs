@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use kvstore_client::MAX_VALUE_BYTES;
 
-use super::watchers::TIMESTAMP_BYTES;
+use super::timestamps::TIMESTAMP_BYTES;
 
 /// The kind, concurrency and duration of the benchmark load.
 #[derive(Debug, Args)]

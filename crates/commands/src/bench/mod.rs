@@ -17,6 +17,7 @@ mod measurements;
 mod pace;
 mod poll;
 mod report;
+mod timestamps;
 mod watchers;
 mod workload;
 

@@ -3,38 +3,21 @@
 //! Each watcher is a thread with its own connection. A put carries the time at which it was sent in
 //! its value, so a watcher can measure the delay of its event.
 
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use kvstore_client::{Client, Error, Options, WatchOptions, Watcher};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::KeyRange;
 
 use super::measurements::Latencies;
+use super::timestamps::{ORIGIN, timestamp_of};
 use super::workload::PREFIX;
 use super::{cannot_run, connect_blocking};
 use crate::Failure;
-
-/// The length of the timestamp at the start of each value: nanoseconds as hexadecimal digits.
-pub(super) const TIMESTAMP_BYTES: usize = 16;
 /// How often an idle watcher checks whether the run is over.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The origin of the timestamps.
-static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-
-/// Returns `value` with its first [`TIMESTAMP_BYTES`] replaced by the current time.
-pub(super) fn with_timestamp(value: &[u8]) -> Bytes {
-    let timestamp = format!("{:0TIMESTAMP_BYTES$x}", ORIGIN.elapsed().as_nanos());
-    [timestamp.as_bytes(), &value[TIMESTAMP_BYTES..]].concat().into()
-}
-
-fn timestamp_of(value: &[u8]) -> Option<Duration> {
-    let digits = str::from_utf8(value.get(..TIMESTAMP_BYTES)?).ok()?;
-    u64::from_str_radix(digits, 16).ok().map(Duration::from_nanos)
-}
 
 /// What the watchers have received, in total.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::arguments::{DataArguments, Op};
 use super::distribution::Distribution;
-use super::watchers::with_timestamp;
+use super::timestamps::with_timestamp;
 
 /// The number of distinct values. Each is a slice at a different offset into one block of random
 /// letters.

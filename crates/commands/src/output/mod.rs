@@ -30,6 +30,7 @@ use kvstore_protocol::client::{KeyValue, RangeResult, SessionInfo, StoreError};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
+use crate::fields::{no_fields, with_fields};
 use crate::listing::Entry;
 use crate::status::ClusterStatus;
 use crate::{Failure, events, members};
@@ -412,11 +413,6 @@ fn fields<T>(reply: &Reply<T>) -> Value {
     })
 }
 
-/// Marks `object` as a negative result, with the error code `word`.
-pub(crate) fn no_fields(object: Value, word: &str, message: &str) -> Value {
-    with_fields(object, json!({ "ok": false, "error": word, "message": message }))
-}
-
 /// Adds a key and its metadata to `object`. `lease` is null if the key has none.
 fn with_pair(mut object: Value, pair: &KeyValue, with_value: bool) -> Value {
     put_bytes(&mut object, "key", &pair.key);
@@ -438,14 +434,6 @@ fn put_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
             object[format!("{name}_hex")] = json!(hex);
         }
     }
-}
-
-/// Adds the fields of the object `more` to `object`, and replaces those of the same name.
-fn with_fields(mut object: Value, more: Value) -> Value {
-    if let (Value::Object(fields), Value::Object(more)) = (&mut object, more) {
-        fields.extend(more);
-    }
-    object
 }
 
 /// Formats `bytes` in the largest binary unit that fits, up to GiB.

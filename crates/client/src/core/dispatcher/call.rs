@@ -14,13 +14,10 @@ use super::{
     TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::core::attempts::{Attempt, Attempts, NamedBy, RetryDecision, meaning_of};
+pub use crate::core::call_id::CallId;
 use crate::core::ephemeral_sessions::Slot;
 use crate::core::error::{Error, Rejection, UnknownReason, WriteId};
 use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
-
-/// Identifies one call of a client. No two calls that a caller starts have the same id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId(pub u64);
 
 /// The request of a call.
 #[derive(Debug)]

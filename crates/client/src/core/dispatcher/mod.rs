@@ -130,14 +130,16 @@ use self::calls::Calls;
 pub use self::locks::{Contender, LockLoss, LockRequest, Standing, lock_name};
 pub(crate) use self::locks::{has_custom_key, is_contender};
 use self::login::Login;
+pub use super::absence::Absence;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
 pub use super::known_nodes::{
     CALM_HEDGE_DELAY, GIVE_UP, LinkId, MAX_HEDGE_DELAY, REPLACEMENT_DELAY,
 };
-use super::known_nodes::{KnownNode, KnownNodes, Latency, LinkState, NO_CLUSTER};
-pub use super::last_error::{Absence, LastError};
+use super::known_nodes::{KnownNode, KnownNodes, Latency, LinkState};
+pub use super::last_error::LastError;
+use super::last_error::NO_CLUSTER;
 pub use super::leases::{LeaseStatus, Leases, MAX_RENEWAL_REQUESTS, renewal_results};
 use super::reply::Reply;
 use super::send_queue::SendQueue;

@@ -27,6 +27,7 @@ use self::overdue_dials::OverdueDial;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
 use super::error::Error;
+use super::last_error::NO_CLUSTER;
 use super::last_error::{LastError, none_reachable};
 
 /// How long an unresponsive node stays demoted, which means that it is tried after all other nodes.
@@ -40,8 +41,6 @@ const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 
 /// The error text for when the leader's advertised address connects to a node with a different id.
 pub(super) const WRONG_NODE: &str = "another node responds at that address";
-/// The error text for a node that has an empty data directory.
-pub(super) const NO_CLUSTER: &str = "in no cluster";
 
 /// Identifies one dial and the resulting connection. Ids are never reused, so a late event from an
 /// old connection cannot be mistaken for one from a new connection.

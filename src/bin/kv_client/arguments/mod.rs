@@ -2,6 +2,8 @@
 //!
 //! The subcommands and their options are defined in [`kvstore_commands`].
 
+mod etcdctl;
+
 use std::env;
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -17,7 +19,7 @@ use kvstore_client::Secret;
 use kvstore_commands::{ClientSettings, CommandArguments, LIST_OPTIONS, parse_duration};
 use kvstore_tls::{Credential, unix_now};
 
-use crate::{etcdctl, habits, operands, user};
+use crate::{habits, operands, user};
 
 /// The valid timeouts: 1 ms to 24 hours.
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;

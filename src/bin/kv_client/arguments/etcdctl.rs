@@ -9,7 +9,7 @@ use std::ffi::OsString;
 
 use kvstore_cli::{Nodes, Scheme, find_nodes};
 
-use crate::arguments::{Arguments, parse_timeout};
+use super::{Arguments, parse_timeout};
 
 pub(crate) const ENDPOINTS_VARIABLE: &str = "ETCDCTL_ENDPOINTS";
 
