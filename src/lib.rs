@@ -36,8 +36,8 @@
 //!
 //! # Stability
 //!
-//! Everything outside the module [`unstable`] is stable. That module is the node itself, which
-//! `docs/internals/architecture.md` explains.
+//! Everything outside the module [`unstable`] is stable. `docs/internals/architecture.md` explains the
+//! node itself.
 
 // The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
@@ -63,10 +63,43 @@ pub use self::server::config::NodeTls;
 pub use self::server::{Ending, NodeState};
 pub use self::verdict::Condition;
 
-/// **Not stable.** The node itself, for this project's programs and tests. Any release may change it.
+/// **Not stable.** All that `kv_etcd` needs to run a node beside its gateway.
 pub mod unstable {
+    /// Starts the node on a thread, and stops it.
     pub use crate::embed::NodeThread;
+    /// Reads all data of a stopped node, from which a successor cluster starts.
+    pub use crate::replica::whole_state;
+    /// The limits, the users and the published contact of a node.
+    pub use crate::replica::{Budget, Contact, UserOptions};
+    /// Convert between a quota and the memory that it needs.
+    pub use crate::replica::{default_max_data_bytes, memory_for_quota};
+    /// The flags for the root password, which all programs share.
+    #[cfg(feature = "programs")]
+    pub use crate::server::config::UserFlags;
+    /// The settings of a node, and the parts of them that etcd's flags set.
+    pub use crate::server::config::{RollbackPolicy, ServerConfig, Timing};
+    /// Makes the node's port serve only its peers.
+    pub use crate::server::conn::ListenerRole;
+    /// Lets a member without a leader pass its calls to another one.
+    pub use crate::server::peers::Guest;
+    /// Lets members find each other, and prove their identities, before their nodes run.
+    pub use crate::server::peers::{NodeKey, PeerEntry, SurveySigner, dial_wait};
+    /// Sets up signals and the limit on open files.
+    #[cfg(feature = "programs")]
+    pub use crate::server::prepare_process;
+    /// Bind the ports early, and later load the node that serves them.
+    pub use crate::server::{NodeContext, Server, take_ports};
+    /// Pass connections to the running node, and read its metrics.
+    pub use crate::server::{NodeHandle, NodeMetrics};
+    /// Write the data directory of a new cluster from existing data, and choose its first revision.
+    pub use crate::server::{revision_at, write_restored};
+    /// What the node is doing, or what keeps it from serving.
+    pub use crate::verdict::State;
+}
 
+/// The insides of the node, for this package's programs and for tests.
+#[doc(hidden)]
+pub mod internals {
     /// The layout of the data directories of `kv_etcd` and etcd.
     pub mod etcd_layout {
         pub use crate::etcd_layout::*;

@@ -17,7 +17,7 @@ pub(crate) enum Format {
     Json,
 }
 
-type Verdict = std::result::Result<Outcome, Symptom>;
+type Judgement = std::result::Result<Outcome, Symptom>;
 
 /// This runs before the other checks, so that a program that cannot start is reported only once.
 const START: Check = Check {
@@ -81,7 +81,7 @@ fn print_name(check: &Check, format: Format) -> io::Result<()> {
 fn print_result(
     check: &Check,
     context: &Context,
-    result: &Verdict,
+    result: &Judgement,
     format: Format,
 ) -> io::Result<()> {
     let mut out = io::stdout();
@@ -101,7 +101,7 @@ fn print_result(
     }
 }
 
-fn json(check: &Check, result: &Verdict) -> String {
+fn json(check: &Check, result: &Judgement) -> String {
     let (result, detail, hint) = match result {
         Ok(Outcome::Passed) => ("passed", String::new(), ""),
         Ok(Outcome::Measured(measurement)) => ("passed", measurement.clone(), ""),

@@ -32,7 +32,7 @@ pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
         (_, Some(StartError::Sandbox { .. }), ..) => {
             error.to_string().replace("--insecure", "`with_insecure`")
         }
-        (_, _, Some(RunError::AuthenticationOff), _) => {
+        (_, _, Some(RunError::AuthenticationOff(_)), _) => {
             "this node has a root password, but authentication is off in a cluster that has had \
              users. To set that password and turn authentication on, start once with \
              `with_root_password_reset`. To serve without authentication, remove the root password"

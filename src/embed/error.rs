@@ -147,7 +147,7 @@ impl From<RunError> for NodeError {
     fn from(error: RunError) -> Self {
         let kind = match &error {
             RunError::Write(_) => NodeErrorKind::Storage,
-            RunError::Unfit(_) | RunError::AuthenticationOff | RunError::Displaced { .. } => {
+            RunError::Unfit(_) | RunError::AuthenticationOff(_) | RunError::Displaced { .. } => {
                 NodeErrorKind::Unfit
             }
             RunError::Panic(_) => NodeErrorKind::Panicked,

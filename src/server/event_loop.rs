@@ -13,6 +13,8 @@
 //! * **Block only in the poll, and briefly for the log sync.** Disk work and DNS lookups run on
 //!   threads that wake the poll when they finish.
 
+pub(super) mod housekeeping;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender};
@@ -24,13 +26,12 @@ use log::warn;
 use mio::event::Event;
 use mio::{Events, Poll, Token};
 
-use super::config::RollbackPolicy;
+use self::housekeeping::Housekeeping;
 use super::control::{Control, Stop};
-use super::housekeeping::Housekeeping;
+use super::ending::{Ending, RollbackPolicy, RunError};
 use super::metrics::Activity;
 use super::node::Node;
-use super::startup::{LoadingResponder, RunError};
-use crate::verdict::{Facts, State};
+use crate::verdict::{Exit, Facts, State};
 
 /// The poll token with which background threads wake the event loop. No connection or listener uses
 /// this value.
@@ -50,17 +51,7 @@ pub struct Server {
     /// Whether a graceful shutdown has begun.
     pub(super) is_leaving: bool,
     /// Still responds on the connections that arrived during the recovery.
-    pub(super) _responder: LoadingResponder,
-}
-
-/// Why a node has ended without a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Ending {
-    /// Its program has stopped it.
-    Stopped,
-    /// It was removed from its cluster. Its data remains, but it cannot start on that again.
-    Removed,
+    pub(super) _responder: Box<dyn Send>,
 }
 
 /// A host name, and its addresses or an error message.
@@ -138,28 +129,37 @@ impl Server {
     /// Returns why the node has ended, if it has been removed or has finished shutting down, and
     /// then saves its journal. Fails if the node has found that it must not run.
     fn should_exit(&mut self, now: Instant) -> Result<Option<Ending>, RunError> {
-        let ending = if let Some(index) = self.node.take_removal()? {
-            let directory = &self.directory;
-            warn!(
-                "this node was removed from the cluster at log index {index}; its data remains in \
-                 {directory}"
-            );
-            Ending::Removed
-        } else if let Some(hint) = self.node.take_unfit() {
-            return Err(RunError::Unfit(hint));
-        } else if self.node.replica.authorizer().is_root_password_futile() {
-            return Err(RunError::AuthenticationOff);
-        } else if let Some((_, error)) =
-            self.displacement(now).filter(|_| self.rollback_policy == RollbackPolicy::NodeStops)
-        {
-            return Err(error);
-        } else if self.is_leaving && self.node.may_exit(now) {
-            Ending::Stopped
-        } else {
+        self.node.store_removal()?;
+        let ending = match self.node.replica.verdict(now).exit() {
+            Some((_, Exit::Displaced))
+                if self.rollback_policy == RollbackPolicy::ProgramResolves =>
+            {
+                None
+            }
+            Some(exit) => Some(self.ending(exit)?),
+            None => None,
+        };
+        let is_stopped = || self.is_leaving && self.node.may_exit(now);
+        let Some(ending) = ending.or_else(|| is_stopped().then_some(Ending::Stopped)) else {
             return Ok(None);
         };
         self.housekeeping.journal.finish(&mut self.node.replica);
         Ok(Some(ending))
+    }
+
+    /// Returns the result of a node that must exit because of `state`.
+    fn ending(&self, (state, exit): (State, Exit)) -> Result<Ending, RunError> {
+        let facts = Facts { directory: self.directory.clone(), ..self.node.replica.facts() };
+        let text = state.text(&facts);
+        match exit {
+            Exit::Removed => {
+                warn!("{text}");
+                Ok(Ending::Removed)
+            }
+            Exit::Unfit => Err(RunError::Unfit(text)),
+            Exit::AuthenticationOff => Err(RunError::AuthenticationOff(text)),
+            Exit::Displaced => Err(RunError::Displaced { text, directory: facts.directory }),
+        }
     }
 
     /// If this node must stop because its cluster has lost committed entries, returns the address of
@@ -168,10 +168,7 @@ impl Server {
         let replica = &self.node.replica;
         let id = replica.displaced_by(now)?.id;
         let address = replica.raft().log().member_record(id).map(|record| record.address.clone());
-        let facts = Facts { directory: self.directory.clone(), ..replica.facts() };
-        let error =
-            RunError::Displaced { text: State::Displaced.text(&facts), directory: facts.directory };
-        Some((address.unwrap_or_default(), error))
+        Some((address.unwrap_or_default(), self.ending((State::Displaced, Exit::Displaced)).err()?))
     }
 }
 

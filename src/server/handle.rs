@@ -19,6 +19,7 @@ use kvstore_wire::entry::Member;
 
 use super::peers::{Guest, NodeKey};
 use super::{NodeMetrics, RunError};
+use crate::verdict::State;
 
 /// The event loop counts as hung if it has not published a report for this long. The same limit
 /// applies to a disk write.
@@ -72,7 +73,7 @@ type Observation = (SurveyResponse, Vec<String>);
 pub(super) struct Report {
     pub(super) metrics: Option<Arc<NodeMetrics>>,
     pub(super) restart_reason: Option<&'static str>,
-    pub(super) has_lost_directory: bool,
+    pub(super) state: State,
 }
 
 impl NodeHandle {
@@ -136,9 +137,10 @@ impl NodeHandle {
         }
     }
 
-    /// Returns whether the node's data directory has been deleted, moved or replaced.
-    pub fn has_lost_directory(&self) -> bool {
-        self.lock().report.as_ref().is_some_and(|(report, _)| report.has_lost_directory)
+    /// Returns the state that matters most, which is updated once per second, or `None` until the node
+    /// has started.
+    pub fn state(&self) -> Option<State> {
+        Some(self.lock().report.as_ref()?.0.state)
     }
 
     /// Sets or clears the warning of this `kind` that the node adds to its status, about `member`.
@@ -286,7 +288,7 @@ mod tests {
         let handle = NodeHandle::default();
         assert_eq!(handle.restart_reason(), None);
         for restart_reason in [None, Some("disk hangs")] {
-            handle.publish(Report { metrics: None, restart_reason, has_lost_directory: false });
+            handle.publish(Report { metrics: None, restart_reason, state: State::Serving });
             assert_eq!(handle.restart_reason(), restart_reason);
         }
     }

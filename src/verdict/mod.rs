@@ -10,7 +10,7 @@ mod table;
 
 pub use condition::Condition;
 use kvstore_protocol::client::WarningKind;
-pub use table::{Denial, Facts, Permission, State};
+pub use table::{Denial, Exit, Facts, Permission, State};
 use table::{Row, TABLE};
 
 /// The states that the other nodes show this one to be in.
@@ -53,6 +53,11 @@ impl<E: Fn(State) -> bool> Verdict<E> {
         self.denial(|withheld| withheld == permission).is_none()
     }
 
+    /// Returns whether the clients of linearizable reads are sent to another node, even by a leader.
+    pub fn redirects_reads(&self) -> bool {
+        self.denial(|it| it == Permission::Read) == Some(Denial::Redirect)
+    }
+
     /// Returns why a readiness probe should fail, or `None` if the node is ready for clients.
     pub fn not_ready_reason(&self) -> Option<&'static str> {
         self.first(|row| row.not_ready.is_some())?.1.not_ready
@@ -69,9 +74,10 @@ impl<E: Fn(State) -> bool> Verdict<E> {
         Some((*state, row.warning?))
     }
 
-    /// Returns whether the node must exit.
-    pub fn exits(&self) -> bool {
-        self.first(|row| row.exits).is_some_and(|(state, _)| *state == self.state())
+    /// Returns the state because of which the node must exit, and how it exits.
+    pub fn exit(&self) -> Option<(State, Exit)> {
+        let (state, row) = self.first(|row| row.exit.is_some())?;
+        (*state == self.state()).then_some((*state, row.exit?))
     }
 }
 
@@ -119,10 +125,12 @@ mod tests {
         for (state, row) in TABLE {
             let withheld = format!("{:?}", row.withholds).replace(['[', ']'], "");
             let reason = row.not_ready.unwrap_or_default();
+            let exits = if row.exit.is_some() { " (exits)" } else { "" };
             let livez = if row.needs_restart { " (also `/livez`)" } else { "" };
             let condition = format!("{:?}", row.condition);
             let condition = condition.split('(').next().unwrap_or_default();
-            lines.push(format!("| {state:?} | {withheld} | {reason}{livez} | {condition} |"));
+            lines
+                .push(format!("| {state:?}{exits} | {withheld} | {reason}{livez} | {condition} |"));
         }
         let text = lines.join("\n");
         kvstore_testkit::docs::check_generated("docs/reference/states.md", "states", &text);
@@ -132,8 +140,9 @@ mod tests {
     fn state_that_an_operator_sees_has_a_text_of_its_own() {
         let facts = Facts::default();
         for (state, row) in TABLE {
-            let is_seen =
-                row.warning.is_some() || row.exits || *row.condition != Condition::Starting;
+            let is_seen = row.warning.is_some()
+                || row.exit.is_some()
+                || *row.condition != Condition::Starting;
             assert!(!is_seen || state.text(&facts) != State::NoLeader.text(&facts), "{state:?}");
         }
     }

@@ -7,7 +7,7 @@
 //! A permission is necessary, but not enough: a write or a linearizable read also needs a leader
 //! with a majority.
 
-use Permission::{Campaign, Local, Read, Relay, Reveal, Vote, Write};
+use Permission::{Campaign, Local, Read, Relay, Reveal, Salvage, Stale, Vote, Write};
 use kvstore_protocol::client::WarningKind;
 
 use super::Condition;
@@ -29,6 +29,23 @@ pub enum Permission {
     Read,
     /// Serves a stale read or an export, which need a local log.
     Local,
+    /// Serves a stale read without the leader. Otherwise that read is linearizable.
+    Stale,
+    /// Exports its memory after it has lost its directory.
+    Salvage,
+}
+
+/// How a node ends because of its state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// It ends without a failure.
+    Removed,
+    /// It fails, because its release or its directory does not fit the cluster.
+    Unfit,
+    /// It fails, because its settings would lock clients out.
+    AuthenticationOff,
+    /// It fails, unless its program lets it rejoin.
+    Displaced,
 }
 
 /// What happens to a request that needs a withheld permission.
@@ -63,6 +80,10 @@ pub struct Facts {
     pub unheard: String,
     /// The node with the newest log, if this node knows the logs of all members.
     pub newest: Option<String>,
+    /// Why the node does not fit its cluster.
+    pub misfit: String,
+    /// The index of the entry that has removed the node.
+    pub removed_at: u64,
 }
 
 /// What follows from a state.
@@ -73,8 +94,8 @@ pub(super) struct Row {
     pub(super) not_ready: Option<&'static str>,
     /// Whether `/livez` fails too.
     pub(super) needs_restart: bool,
-    /// Whether the node exits, unless an earlier state holds.
-    pub(super) exits: bool,
+    /// How the node exits, unless an earlier state holds.
+    pub(super) exit: Option<Exit>,
     /// The kind with which `text` appears in the status, the metrics and the log.
     pub(super) warning: Option<WarningKind>,
     /// The condition, without its contents.
@@ -100,13 +121,40 @@ const EMPTY: Row = Row {
     denial: Denial::Redirect,
     not_ready: None,
     needs_restart: false,
-    exits: false,
+    exit: None,
     warning: None,
     condition: &Condition::Starting,
     text: |_| "the node is starting, or waits for an election".to_owned(),
 };
 
 table! {
+    /// The node's removal from the cluster is stored in its directory.
+    Removed {
+        not_ready: Some("leaving"),
+        exit: Some(Exit::Removed),
+        condition: &Condition::Stopped,
+        text: |Facts { removed_at, directory, .. }| format!(
+            "this node was removed from the cluster at log index {removed_at}; its data remains in \
+             {directory}"
+        ),
+    }
+    /// The node does not support the cluster version, or runs on a clone of another node's directory.
+    Unfit {
+        not_ready: Some("leaving"),
+        exit: Some(Exit::Unfit),
+        condition: &Condition::Stopped,
+        text: |facts| facts.misfit.clone(),
+    }
+    /// The node has a root password, but setting it would lock out the clients that run without one.
+    AuthenticationOff {
+        not_ready: Some("leaving"),
+        exit: Some(Exit::AuthenticationOff),
+        condition: &Condition::Stopped,
+        text: |_| "this node has a root password, but authentication is off in a cluster that has had \
+                   users. To set that password and turn authentication on, start once with \
+                   --reset-root-password. To serve without authentication, remove the root password"
+            .to_owned(),
+    }
     /// The data directory was deleted, moved or replaced. The node's memory may be the only copy of
     /// the data, so it keeps running, serves stale reads and a local export, and knows no leader.
     DirectoryLost {
@@ -122,7 +170,7 @@ table! {
     }
     /// Members of another history keep a leader, while this node has none.
     Displaced {
-        exits: true,
+        exit: Some(Exit::Displaced),
         condition: &Condition::Conflict(String::new()),
         text: |Facts { witness, directory, .. }| format!(
             "this node has committed writes that the cluster of node {witness} lacks, because a \
@@ -146,8 +194,7 @@ table! {
         condition: &Condition::Stuck,
         text: |_| "the node's memory is damaged, and no leader can repair it: restart it".to_owned(),
     }
-    /// The node is shutting down, or is about to exit because its root password is of no use. It
-    /// still finishes its requests.
+    /// The node is shutting down. It still finishes its requests.
     Leaving {
         not_ready: Some("leaving"),
         condition: &Condition::Stopped,
@@ -218,7 +265,7 @@ table! {
     /// The node's data differs from the majority's, or from its own digest. Its log does not depend
     /// on that data, so it still votes, and gives up any leadership.
     Quarantined {
-        withholds: &[Relay, Write, Reveal, Read, Local],
+        withholds: &[Relay, Write, Reveal, Read, Local, Salvage],
         not_ready: Some("quarantined"),
         condition: &Condition::Quarantined,
         text: |_| "the node's data is wrong: start any member that is down, so that a majority can \
@@ -227,7 +274,7 @@ table! {
     /// The node's data differs from a member's, and no majority has decided between them. Stale
     /// reads let the operator compare them, and a plain write has the same effect on all.
     Disputed {
-        withholds: &[Reveal, Read],
+        withholds: &[Reveal, Read, Salvage],
         not_ready: Some("data differs"),
         condition: &Condition::Quarantined,
         text: |_| "the node's data differs from that of other members: start the members that are \
@@ -264,17 +311,26 @@ table! {
     NoLeader {
         not_ready: Some("no leader"),
     }
-    /// The node has started from its files, and no member has confirmed its data yet. A stale read
-    /// waits like a linearizable one.
+    /// The node has started from its files, and no member has confirmed its data yet.
     Unchecked {
-        withholds: &[Reveal, Read],
+        withholds: &[Reveal, Read, Stale],
         denial: Denial::Wait,
         not_ready: Some("catching up"),
     }
-    /// The node lacks entries that were committed before its start, or is loading a snapshot. A
-    /// stale read waits for them.
+    /// The node lacks entries that were committed before its start.
     CatchingUp {
+        withholds: &[Stale],
         not_ready: Some("catching up"),
+    }
+    /// The node has freed its data in order to load a snapshot. Reads wait for that.
+    Loading {
+        withholds: &[Salvage],
+        not_ready: Some("catching up"),
+    }
+    /// The node is a new member that has not been promoted, so it may be far behind.
+    Learning {
+        withholds: &[Salvage],
+        not_ready: Some("joining"),
     }
     /// The node's promotion is not committed yet, so stopping another node could undo it.
     Joining {

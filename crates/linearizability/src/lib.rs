@@ -121,7 +121,7 @@ pub struct Return<M: Model> {
 
 /// The result of a check.
 #[derive(Clone, Debug)]
-pub enum Verdict<V> {
+pub enum Judgement<V> {
     /// The history is correct.
     Holds,
     /// The history is incorrect, for this reason.
@@ -158,18 +158,19 @@ pub struct Violation<M: Model> {
 pub fn check<M: Model>(
     history: &BTreeMap<String, Vec<Operation<M>>>,
     step_limit: u64,
-) -> Verdict<Violation<M>> {
+) -> Judgement<Violation<M>> {
     let mut undecided = None;
     for (key, operations) in history {
         match Search::new(operations.clone()).run(step_limit) {
             SearchResult::Order(_) => {}
             SearchResult::NoOrder => {
-                return Verdict::Violated(explain(key, operations, step_limit));
+                return Judgement::Violated(explain(key, operations, step_limit));
             }
             SearchResult::Undecided => undecided = undecided.or(Some(key)),
         }
     }
-    undecided.map_or(Verdict::Holds, |key| Verdict::Unknown { key: key.clone(), steps: step_limit })
+    undecided
+        .map_or(Judgement::Holds, |key| Judgement::Unknown { key: key.clone(), steps: step_limit })
 }
 
 /// Finds the first response that no order explains, by binary search over prefixes of the history.
@@ -246,12 +247,12 @@ impl<M: Model> Display for Operation<M> {
     }
 }
 
-impl<V: Display> Display for Verdict<V> {
+impl<V: Display> Display for Judgement<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Holds => write!(f, "holds"),
-            Verdict::Violated(violation) => write!(f, "violated: {violation}"),
-            Verdict::Unknown { key, steps } => {
+            Judgement::Holds => write!(f, "holds"),
+            Judgement::Violated(violation) => write!(f, "violated: {violation}"),
+            Judgement::Unknown { key, steps } => {
                 write!(f, "unknown: key {key:?} not decided in {steps} steps")
             }
         }

@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn mistyped_log_level_does_not_disable_logging() {
-        for filters in ["warn", "WARN", "debug,mio=off", "kvstore::unstable::server", "kvstore"] {
+        for filters in ["warn", "WARN", "debug,mio=off", "kvstore::internals::server", "kvstore"] {
             assert_eq!(check(filters), Ok(filters));
         }
         assert_eq!((check(""), check(" ")), (Ok("info"), Ok("info")));

@@ -3,7 +3,7 @@
 
 use kv_gateway::service::Attributes;
 use kv_gateway::url::Url;
-use kvstore::unstable::replica::Contact;
+use kvstore::unstable::Contact;
 use kvstore_protocol::address::{self, parse_reachable};
 use kvstore_wire::entry::MemberRecord;
 

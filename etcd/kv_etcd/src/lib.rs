@@ -47,9 +47,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::task::{self, Poll, Waker};
 
 use anyhow::{Context, Error, Result, anyhow};
-use kvstore::unstable::NodeThread;
-use kvstore::unstable::server::config::ServerConfig;
-use kvstore::unstable::server::{NodeContext, NodeHandle, prepare_process};
+use kvstore::unstable::{NodeContext, NodeHandle, NodeThread, ServerConfig, prepare_process};
 use kvstore::{NodeError, NodeErrorKind};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};

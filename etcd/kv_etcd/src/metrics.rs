@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use kvstore::unstable::server::NodeMetrics;
+use kvstore::unstable::NodeMetrics;
 use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
 use kvstore_store::OperationCounts;

@@ -14,8 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore::unstable::server::NodeHandle;
-use kvstore::unstable::server::peers::Guest;
+use kvstore::unstable::{Guest, NodeHandle};
 use kvstore_net::{PipeSocket, Socket, Stream, TcpSocket, readiness};
 use kvstore_protocol::hello::{ClientHello, DialNumber, PeerHello, Proof};
 use kvstore_tls::{Credential, Tls};

@@ -3,8 +3,8 @@
 
 use std::error::Error;
 
-use kvstore::unstable::restore::SourceError;
-use kvstore::unstable::server::{RunError, StartError};
+use kvstore::internals::restore::SourceError;
+use kvstore::internals::server::{RunError, StartError};
 use kvstore_cli::shell_word;
 use kvstore_storage::{Loss, OpenError};
 

@@ -10,11 +10,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use kvstore::NodeTls;
-use kvstore::unstable::server::config::{
+use kvstore::internals::server::config::{
     ConfigError, DEFAULT_HOST, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig,
     Timing, UserFlags,
 };
-use kvstore::unstable::server::peers::{BootstrapOptions, PeerEntry};
+use kvstore::internals::server::peers::{BootstrapOptions, PeerEntry};
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
 use kvstore_process::log_writer::Format;

@@ -19,8 +19,8 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kvstore::unstable::server::config::Timing;
-use kvstore::unstable::server::http::view_html;
+use kvstore::internals::server::config::Timing;
+use kvstore::internals::server::http::view_html;
 use kvstore_cli::{
     GenerateFlags, Invocation, Variables, hide_passwords, ignore_broken_pipe, one_line,
     print_error, print_help,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, anyhow};
-use kvstore::unstable::server::config::ServerConfig;
-use kvstore::unstable::server::{StartError, prepare_process};
+use kvstore::internals::server::config::ServerConfig;
+use kvstore::internals::server::{StartError, prepare_process};
 use kvstore::{EmbeddedNode, NodeError, NodeErrorKind};
 use kvstore_cli::{Invocation, hide_passwords};
 use kvstore_local_cluster::cleanup::end_with;

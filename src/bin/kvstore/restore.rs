@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
-use kvstore::unstable::restore::{Origin, Source, SourceError, describe_loss};
-use kvstore::unstable::server::config::ServerConfig;
+use kvstore::internals::restore::{Origin, Source, SourceError, describe_loss};
+use kvstore::internals::server::config::ServerConfig;
 use kvstore_cli::{Invocation, ProgressReporter, ignore_broken_pipe, print_error, shell_word};
 use kvstore_core::types::Revision;
 use kvstore_process::{memory_limit, stdout};

@@ -14,11 +14,12 @@ use kvstore_store::StateMachine;
 use kvstore_wire::layout::{cluster_version_of, to_bytes};
 
 use super::Replica;
-use crate::replica::membership::{Membership, is_joining, seen_members};
+use crate::replica::membership::{Membership, seen_members};
 use crate::replica::reports::TopRequest;
 use crate::replica::requests::{PendingRequest, digest_of};
 use crate::replica::transport::{ClientConnection, Waiter, busy};
 use crate::replica::users::audit;
+use crate::verdict::Permission;
 
 impl Replica {
     /// Notes that this node uses TLS, so that it accepts no invitation without an address.
@@ -206,18 +207,11 @@ impl Replica {
         }
     }
 
-    /// Returns whether a local export can begin. No entry may be partly applied, the log must be
-    /// synced unless `is_in_memory` is set, and the data must not be known to be incomplete or
-    /// disputed.
+    /// Returns whether a local export can begin. No entry may be partly applied, and the log must
+    /// be synced unless `is_in_memory` is set.
     fn can_export_log(&self, is_in_memory: bool) -> bool {
-        let is_disputed = self
-            .integrity
-            .warnings(&self.raft, &self.membership.members.names)
-            .any(|warning| warning.member == self.raft.member().id);
-        self.has_state()
-            && !(self.state.is_busy()
-                || self.has_unsynced() && !is_in_memory
-                || is_joining(&self.raft)
-                || is_disputed)
+        self.permissions().may(Permission::Salvage)
+            && !self.state.is_busy()
+            && (is_in_memory || !self.has_unsynced())
     }
 }

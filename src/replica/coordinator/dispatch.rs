@@ -164,7 +164,7 @@ impl Replica {
             return timing;
         }
         let is_behind = local_after.is_some_and(|after| self.raft.log().applied() < after);
-        if is_behind || !self.has_caught_up() || self.awaits_comparison() {
+        if is_behind || !self.permissions().may(Permission::Stale) {
             Timing::Read
         } else {
             Timing::Stale
@@ -331,8 +331,14 @@ fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
         (Permission::Local, R::Export(ExportStep::BeginLocal) | R::ExportAs { .. }) => false,
         (Permission::Read, _) => timing == Timing::Read,
         (Permission::Local, _) => body.properties().route == Route::Given,
-        (Permission::Vote | Permission::Campaign | Permission::Relay | Permission::Reveal, _) => {
-            false
-        }
+        (
+            Permission::Vote
+            | Permission::Campaign
+            | Permission::Relay
+            | Permission::Reveal
+            | Permission::Stale
+            | Permission::Salvage,
+            _,
+        ) => false,
     }
 }

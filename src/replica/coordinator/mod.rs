@@ -152,6 +152,8 @@ pub struct Replica {
     /// last turn.
     was_unchecked: bool,
     peer_evidence: PeerEvidence,
+    /// Why this node does not fit its cluster, if it has found that.
+    misfit: Option<String>,
 
     observations: Observations,
 }
@@ -233,6 +235,7 @@ impl Replica {
             was_disputed: false,
             was_unchecked: false,
             peer_evidence: PeerEvidence::default(),
+            misfit: None,
         })
     }
 }

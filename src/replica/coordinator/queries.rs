@@ -14,6 +14,7 @@ use super::Replica;
 use crate::replica::reports::Reports;
 use crate::replica::requests::Place;
 use crate::replica::users::Authorizer;
+use crate::verdict::Exit;
 
 impl Replica {
     /// Returns the view from which the status, the metrics and the other reports are made.
@@ -78,7 +79,8 @@ impl Replica {
     /// Returns a member whose cluster runs on without entries that this node knows to be committed,
     /// if the verdict is that this node must stop for it.
     pub fn displaced_by(&self, now: Instant) -> Option<Member> {
-        self.divergence.displaced_by().filter(|_| self.verdict(now).exits())
+        let must_stop = |_: &Member| matches!(self.verdict(now).exit(), Some((_, Exit::Displaced)));
+        self.divergence.displaced_by().filter(must_stop)
     }
 
     /// Returns whether this node has met a member whose log belongs to another history, and has had

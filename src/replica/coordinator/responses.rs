@@ -51,7 +51,7 @@ impl Replica {
     }
 
     pub(super) fn not_leader(&self) -> RequestError {
-        if self.raft.is_leader() && (self.raft.status().is_quarantined() || self.is_disputed()) {
+        if self.raft.is_leader() && self.permissions().redirects_reads() {
             RequestError::NotLeader { term: self.raft.term(), leader: None }
         } else {
             self.membership.not_leader(&self.raft)

@@ -1,11 +1,12 @@
 //! Gathers the evidence for the node's [`Verdict`], and makes Raft and the log follow it.
 
 use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::Warning;
 use kvstore_store::StateMachine;
 
 use super::Replica;
-use crate::replica::membership::is_joining_in;
+use crate::replica::membership::{is_joining, is_joining_in};
 use crate::replica::transport::Transport;
 use crate::verdict::{Facts, PeerEvidence, Permission, State, Verdict};
 
@@ -17,7 +18,7 @@ impl Replica {
     }
 
     /// Returns whether the data directory has been deleted, moved or replaced.
-    pub fn has_lost_directory(&self) -> bool {
+    pub(super) fn has_lost_directory(&self) -> bool {
         self.storage.lost_directory().is_some()
     }
 
@@ -31,13 +32,27 @@ impl Replica {
 
     /// Returns the verdict on this node.
     pub fn verdict(&self, now: Instant) -> Verdict<impl Fn(State) -> bool> {
-        Verdict(move |state| self.detects(now, state) || self.peer_evidence.states.contains(&state))
+        Verdict(move |state| self.detects(now, state))
     }
 
-    /// Returns whether one of the replica's detectors finds the node in `state`.
+    /// Returns the verdict for a decision about permissions, which never depend on the time.
+    pub(super) fn permissions(&self) -> Verdict<impl Fn(State) -> bool> {
+        self.verdict(Instant::ZERO)
+    }
+
+    /// Records that this node does not fit its cluster, for the reason `why`.
+    pub fn on_unfit(&mut self, why: String) {
+        self.misfit = Some(why);
+    }
+
+    /// Returns whether the detector of `state` finds the node in it.
     fn detects(&self, now: Instant, state: State) -> bool {
         let status = self.raft.status();
+        let is_reported = || self.peer_evidence.states.contains(&state);
         match state {
+            State::Removed => self.removed_at().is_some(),
+            State::Unfit => self.misfit.is_some(),
+            State::AuthenticationOff => self.authorizer().is_root_password_futile(),
             State::DirectoryLost => self.has_lost_directory(),
             State::Hung => status.write_latency().is_hung(now),
             State::DamagedMemory => {
@@ -45,24 +60,36 @@ impl Replica {
                     && self.snapshots.verification.has_found_corruption()
                     && self.leader().is_none_or(|it| status.quarantined().contains_key(&it))
             }
-            State::Leaving => {
-                self.exit_at().is_some() || self.authorizer().is_root_password_futile()
-            }
+            State::Leaving => self.exit_at().is_some(),
             State::Displaced => self.divergence.displaced_by().is_some(),
-            State::Conflict => self.divergence.diverged().next().is_some(),
+            State::Conflict => self.divergence.diverged().next().is_some() || is_reported(),
             State::Quarantined => status.is_quarantined(),
             State::Disputed => self.integrity.is_disputed(),
             State::NoCluster => self.join_record().is_none(),
             State::NoLog => self.configuration().is_none(),
             State::NoLeader => self.leader().is_none(),
             State::Unchecked => self.integrity.awaits_comparison(),
-            State::CatchingUp => !self.has_caught_up() || !self.has_state(),
+            State::CatchingUp => !self.has_caught_up(),
+            State::Loading => !self.snapshots.has_state(),
+            State::Learning => is_joining(&self.raft),
             State::Joining => {
                 self.raft.log().configurations().any(|it| is_joining_in(it, self.raft.member()))
             }
             State::OutOfSpace => self.space.is_short(&self.raft, &self.state),
-            _ => false,
+            State::Stranded
+            | State::Superseded
+            | State::OldCopy
+            | State::WrongDirectory
+            | State::NotInvited
+            | State::MissingMembers
+            | State::MayBeClone => is_reported(),
+            // This is the state if no other holds.
+            State::Serving => false,
         }
+    }
+
+    fn removed_at(&self) -> Option<LogIndex> {
+        self.join_record()?.removed
     }
 
     /// Returns the facts for the text of a state.
@@ -71,6 +98,8 @@ impl Replica {
         let mut facts = self.peer_evidence.facts.clone();
         facts.node = names.label(local.id);
         facts.directory = self.storage.lost_directory().unwrap_or_default();
+        facts.misfit = self.misfit.clone().unwrap_or_default();
+        facts.removed_at = self.removed_at().map_or(0, |index| index.0);
         if let Some(member) = self.divergence.displaced_by() {
             facts.witness = names.label(member.id);
         }

@@ -53,7 +53,7 @@ pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, A
 }
 
 /// The hash that belongs to a request's password, or the reason why there is none.
-type Verdict = RequestResult<Secret>;
+type CheckResult = RequestResult<Secret>;
 
 /// The inputs for checking or hashing the password of one request.
 #[derive(Clone)]
@@ -73,14 +73,14 @@ impl Check {
         Self { name: name.to_owned(), password: password.clone(), hash, salt }
     }
 
-    /// Returns a digest of all that decides the verdict of a login. It includes the name, so that
+    /// Returns a digest of all that decides the result of a login. It includes the name, so that
     /// unknown users, which all lack a hash, are remembered separately like real ones.
     fn fingerprint(&self) -> u128 {
         let secrets = (self.hash.clone().unwrap_or_default(), self.password.clone());
         digest_of(&to_bytes(&(self.name.clone(), secrets)))
     }
 
-    fn run(self, cost: u32) -> Verdict {
+    fn run(self, cost: u32) -> CheckResult {
         let password = self.password.expose();
         let hash = self.hash.unwrap_or_default();
         match (bcrypt::verify(password, &String::from_utf8_lossy(hash.expose())), self.salt) {
@@ -107,7 +107,7 @@ pub(crate) struct Passwords {
     waiting: BTreeMap<Account, VecDeque<PendingRequest>>,
     count: usize,
     ready: VecDeque<Account>,
-    running: Option<(PendingRequest, Check, Receiver<Verdict>)>,
+    running: Option<(PendingRequest, Check, Receiver<CheckResult>)>,
     /// The hosts whose last login has failed, with the end of their pause, earliest first.
     paused: VecDeque<(Instant, Account)>,
     /// The fingerprints of the checks that have succeeded.
@@ -161,14 +161,14 @@ impl Passwords {
         self.paused.front().map(|(until, _)| *until)
     }
 
-    /// Returns the next request that is finished, with its verdict. If there is none, starts the
+    /// Returns the next request that is finished, with its result. If there is none, starts the
     /// next check.
     pub(crate) fn next_finished(
         &mut self,
         now: Instant,
         users: &Users,
         storage: &mut Storage,
-    ) -> Option<(PendingRequest, Verdict)> {
+    ) -> Option<(PendingRequest, CheckResult)> {
         while let Some((_, host)) = self.paused.pop_front_if(|(until, _)| *until <= now) {
             self.ready.push_back(host);
         }
@@ -181,7 +181,7 @@ impl Passwords {
             self.count -= 1;
             let check = Check::new(&pending, users);
             let fingerprint = check.fingerprint();
-            let verdict = match &check.hash {
+            let result = match &check.hash {
                 _ if pending.is_overdue(now) => {
                     Err(busy("the deadline passed while other passwords were checked"))
                 }
@@ -191,22 +191,22 @@ impl Passwords {
                 }
                 _ => {
                     let (job, cost) = (check.clone(), self.cost);
-                    let verdict = storage.run_as(JobKind::Passwords, move || job.run(cost));
-                    self.running = Some((pending, check, verdict));
+                    let result = storage.run_as(JobKind::Passwords, move || job.run(cost));
+                    self.running = Some((pending, check, result));
                     break;
                 }
             };
             self.ready.push_back(host);
-            return Some((pending, verdict));
+            return Some((pending, result));
         }
         self.take_result(now)
     }
 
-    fn take_result(&mut self, now: Instant) -> Option<(PendingRequest, Verdict)> {
-        let verdict = self.running.as_ref()?.2.try_recv().ok()?;
+    fn take_result(&mut self, now: Instant) -> Option<(PendingRequest, CheckResult)> {
+        let result = self.running.as_ref()?.2.try_recv().ok()?;
         let (pending, check, _) = self.running.take()?;
         let host = caller_of(&pending).client;
-        if let Ok(hash) = &verdict {
+        if let Ok(hash) = &result {
             remember(&mut self.matched, &Check { hash: Some(hash.clone()), ..check });
             self.ready.push_back(host);
         } else {
@@ -225,7 +225,7 @@ impl Passwords {
             let queue = self.waiting.get_mut(&host).expect("a running host has a queue");
             queue.make_contiguous().sort_by_key(|other| similarity(&pending, other));
         }
-        Some((pending, verdict))
+        Some((pending, result))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Builds the summary of a node's state that is sent periodically to the live view in the browser.
 
 use kvstore_cli::status_json;
+use kvstore_core::time::Duration;
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::{NodeStatus, QuotaStatus, ResourceUsage, RoleName};
@@ -8,8 +9,10 @@ use kvstore_protocol::hello::MemberAddress;
 use kvstore_wire::entry::{MemberRecord, MemberRole};
 use serde_json::{Value, json};
 
-use super::pages::STATE_CHECK_PERIOD;
 use crate::server::metrics::{LoopState, NodeRef, PendingTimer, SAMPLED_TIMERS, SocketState};
+
+/// How often the node checks whether its state, as shown in the live view, has changed.
+pub(super) const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 12;

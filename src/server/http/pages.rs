@@ -7,6 +7,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_protocol::hello::MemberAddress;
 
 use super::overview;
+use super::overview::STATE_CHECK_PERIOD;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
 use crate::server::metrics::{NodeRef, prometheus};
 
@@ -22,9 +23,6 @@ const VIEW: &str = concat!(
 );
 /// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
-
-/// How often the node checks whether its state, as shown in the live view, has changed.
-pub(super) const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
 /// How often the node sends its state to the live view even if the state has not changed.
 const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 /// The shortest time between two updates that viewers ask for, which limits the work that they cause.
@@ -64,7 +62,7 @@ impl Pages {
                 let raft = node.replica.raft();
                 let is_leader = raft.is_leader()
                     && raft.status().is_sticky(now)
-                    && !raft.status().is_quarantined();
+                    && !node.replica.verdict(now).redirects_reads();
                 yes_or_no((!is_leader).then_some("not leader"))
             }
             HttpRoute::Metrics => {

@@ -63,7 +63,7 @@ pub(crate) fn request_kind(body: &RequestBody) -> &'static str {
 }
 
 /// The results of a request, in the order of their labels in [`RESULTS`].
-enum Verdict {
+enum ResultLabel {
     Ok,
     No,
     Busy,
@@ -93,37 +93,39 @@ impl RequestCounts {
             Value(None)
             | Lease(None)
             | Range(RangeResult { count: 0, .. })
-            | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => Verdict::No,
+            | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => {
+                ResultLabel::No
+            }
             Txn(result)
             | Outline(result)
             | Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. }
                 if !result.succeeded =>
             {
-                Verdict::No
+                ResultLabel::No
             }
-            Error(RequestError::Busy { .. }) => Verdict::Busy,
+            Error(RequestError::Busy { .. }) => ResultLabel::Busy,
             Error(RequestError::NoSpace(_))
             | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => {
-                Verdict::NoSpace
+                ResultLabel::NoSpace
             }
-            Error(RequestError::NotLeader { .. }) => Verdict::NotLeader,
+            Error(RequestError::NotLeader { .. }) => ResultLabel::NotLeader,
             Error(
                 RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost,
-            ) => Verdict::NoLeader,
+            ) => ResultLabel::NoLeader,
             Error(_)
             | Denied(_)
             | Written {
                 outcome: Outcome::Failed(_) | Outcome::NotANumber | Outcome::Overflow,
                 ..
-            } => Verdict::Refused,
-            _ => Verdict::Ok,
+            } => ResultLabel::Refused,
+            _ => ResultLabel::Ok,
         };
         self.responses[result as usize] += 1;
     }
 
     /// Returns the number of writes that were rejected because of the quota, the disk or the memory.
     pub(crate) fn rejected_for_space(&self) -> u64 {
-        self.responses[Verdict::NoSpace as usize]
+        self.responses[ResultLabel::NoSpace as usize]
     }
 
     /// Returns the number of requests of each kind.

@@ -41,9 +41,6 @@ pub struct Node {
     /// The log index of the configuration that removed this node from the cluster, once that is
     /// known.
     removed_at: Option<LogIndex>,
-    /// The message to exit with if this node does not support the cluster version or runs on a
-    /// cloned data directory.
-    unfit: Option<String>,
 }
 
 impl Node {
@@ -57,7 +54,6 @@ impl Node {
             turns: Turns::new(heartbeat, now),
             pages: Pages::default(),
             removed_at: None,
-            unfit: None,
         }
     }
 
@@ -146,7 +142,7 @@ impl Node {
                     self.replica.on_join_request(now, join_request)
                 }
                 Inbound::Removed(index) => self.removed_at = self.removed_at.max(Some(index)),
-                Inbound::Unfit(hint) => self.unfit = Some(hint),
+                Inbound::Unfit(hint) => self.replica.on_unfit(hint),
                 Inbound::Bootstrap(configuration) => {
                     if self.replica.join_record().is_none() {
                         self.replica.bootstrap(now, configuration);
@@ -326,30 +322,18 @@ impl Node {
         self.replica.may_exit(now)
     }
 
-    /// Returns the log index of the configuration that removed this node, if it was removed. In
-    /// that case the removal has been recorded in the data directory, the requests that waited for
-    /// the log or the leader have been rejected, and the node must stop.
+    /// Records a reported removal of this node in its data directory, once the log is synced, and then
+    /// rejects the requests that wait for the log or the leader.
     ///
     /// # Errors
     /// Fails if the removal cannot be written to disk.
-    pub fn take_removal(&mut self) -> WriteResult<Option<LogIndex>> {
-        if self.replica.has_unsynced() {
-            return Ok(None);
-        }
-        let Some(index) = self.removed_at.take() else {
-            return Ok(None);
-        };
-        let removal = self.replica.on_removed(index)?;
-        if removal.is_some() {
+    pub fn store_removal(&mut self) -> WriteResult {
+        if let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced())
+            && self.replica.on_removed(index)?.is_some()
+        {
             self.replica.dismiss_clients(&mut self.bus);
         }
-        Ok(removal)
-    }
-
-    /// Takes the message to exit with if this node does not support the cluster version, or runs on a
-    /// cloned data directory.
-    pub fn take_unfit(&mut self) -> Option<String> {
-        self.unfit.take()
+        Ok(())
     }
 
     /// Returns the replica, which owns the Raft state and the store.

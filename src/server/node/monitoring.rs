@@ -112,7 +112,7 @@ impl Node {
         Report {
             metrics: Some(self.metrics().into()),
             restart_reason: self.replica.verdict(now).restart_reason(),
-            has_lost_directory: self.replica.has_lost_directory(),
+            state: self.replica.verdict(now).state(),
         }
     }
 }

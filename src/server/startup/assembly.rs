@@ -20,8 +20,10 @@ use super::error::StartError;
 use super::listen_address::{Listeners, Ports};
 use super::loading::LoadingResponder;
 use crate::replica::{self, Budget, Replica};
+use crate::server::event_loop::housekeeping::{
+    Housekeeping, JournalUpkeep, ListenName, Monitoring,
+};
 use crate::server::event_loop::{Reactor, Server, WAKER};
-use crate::server::housekeeping::{Housekeeping, JournalUpkeep, ListenName, Monitoring};
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
@@ -95,7 +97,7 @@ impl Server {
             control,
             rollback_policy: config.rollback_policy,
             is_leaving: false,
-            _responder: responder,
+            _responder: Box::new(responder),
         })
     }
 }

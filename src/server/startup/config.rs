@@ -21,6 +21,7 @@ pub use super::tls_files::NodeTls;
 pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
 use crate::server::conn::{Limits, ListenerRole};
+pub use crate::server::ending::RollbackPolicy;
 use crate::server::peers::{BootstrapOptions, PeerEntry, ReplacementAdvice};
 
 /// The default address to listen on.
@@ -143,16 +144,6 @@ pub struct ServerConfig {
     pub fsync: bool,
     /// The TLS of a listener that serves only peers, in place of `tls`.
     pub peer_tls: Option<Credential>,
-}
-
-/// What happens when a node finds that it, or its cluster, has lost committed entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RollbackPolicy {
-    /// The node stops with an error, and leaves the repair to the operator.
-    NodeStops,
-    /// The program surveys the members and stops the node itself, as `kv_etcd` does. Until then, a
-    /// displaced node keeps running, and a rolled-back node that is the only voter keeps leading.
-    ProgramResolves,
 }
 
 /// How a node relates to its process.

@@ -1,11 +1,11 @@
-//! The errors that prevent a node from starting or make it exit.
+//! The errors that prevent a node from starting.
 
 use std::io;
 use std::path::Path;
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_net::is_exhausted;
-use kvstore_storage::{Recovered, WriteError};
+use kvstore_storage::Recovered;
 use kvstore_tls::CredentialError;
 use thiserror::Error;
 
@@ -141,40 +141,4 @@ impl StartError {
         let directory = directory.display().to_string();
         Some(StartError::Removed { node: recovered.node, index, directory })
     }
-}
-
-/// An error that makes a running node exit.
-#[derive(Debug, Error)]
-pub enum RunError {
-    /// Writing the log failed. No unsynced write has been acknowledged.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    /// The cluster uses features that this binary does not support, or another node is running on a
-    /// duplicate of this node's data directory.
-    #[error("{0}")]
-    Unfit(String),
-    /// The node has a root password, but setting it would lock out the clients that run without one.
-    #[error(
-        "this node has a root password, but authentication is off in a cluster that has had users. \
-         To set that password and turn authentication on, start once with --reset-root-password. \
-         To serve without authentication, remove the root password"
-    )]
-    AuthenticationOff,
-    /// The cluster has lost committed entries that this node has, and has run on without them.
-    #[error("{text}")]
-    Displaced {
-        /// The cause, and its remedy.
-        text: String,
-        /// This node's data directory.
-        directory: String,
-    },
-    /// One of the node's threads has panicked.
-    #[error("{0}")]
-    Panic(String),
-    /// The node's program has stopped it without a leadership transfer.
-    #[error("the node was stopped without a shutdown")]
-    Aborted,
-    /// Polling for events failed.
-    #[error("the event loop failed: {0}; restart the node")]
-    Poll(#[from] io::Error),
 }

@@ -20,9 +20,8 @@ mod tls_files;
 mod user_flags;
 
 pub use self::context::NodeContext;
-pub use self::error::{RunError, StartError};
+pub use self::error::StartError;
 pub use self::listen_address::{Ports, take_ports};
-pub(super) use self::loading::LoadingResponder;
 #[cfg(feature = "programs")]
 pub use self::process::prepare_process;
 pub use self::restored::write_restored;

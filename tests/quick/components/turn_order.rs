@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kvstore::unstable::replica::{
+use kvstore::internals::replica::{
     ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport,
 };
 use kvstore_core::time::{Duration, Instant};

@@ -112,8 +112,15 @@ const ETCD_CRATES: &[(&str, &str)] = &[
 
 /// The modules in which no siblings may form an import cycle at any depth, whether they are files
 /// or folders. Elsewhere, only cycles between folders are forbidden.
-const WITHOUT_FILE_CYCLES: &[&str] =
-    &["kvstore::replica", "kvstore_etcd_api", "kv_gateway", "kv_etcd"];
+const WITHOUT_FILE_CYCLES: &[&str] = &[
+    "kvstore",
+    "kvstore_cli",
+    "kvstore_client",
+    "kvstore_commands",
+    "kvstore_etcd_api",
+    "kv_gateway",
+    "kv_etcd",
+];
 
 /// The folders of the programs, which the simulator never runs.
 const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];
@@ -147,7 +154,7 @@ const IO: &[(&str, &str)] = &[
     (
         "mio",
         "crates/net/ server/event_loop.rs server/startup/ client/src/driver/ \
-         client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping/",
+         client/src/shared/polling.rs client/src/nonblocking.rs server/event_loop/",
     ),
     ("socket2", "local-cluster/ net/src/tcp.rs net/src/owner.rs net/src/netlink.rs"),
     ("rustls", "crates/tls/"),
@@ -433,6 +440,30 @@ fn sibling_modules_have_no_import_cycles() {
     }
     let found = cycles(&imports(&files));
     assert!(found.is_empty(), "these imports form a cycle between modules: {found:#?}");
+}
+
+#[test]
+fn front_uses_only_the_named_items_of_the_node() {
+    let files = Vec::from_iter(ETCD_CRATES.iter().flat_map(|(it, _)| sources(Path::new(it))));
+    for Import { file, target } in imports(&files) {
+        assert!(!is_within(&target, "kvstore::internals"), "{file} uses {target}");
+    }
+}
+
+/// The order comes from the table in `server/mod.rs`, so that the table cannot become outdated.
+#[test]
+fn modules_of_the_server_import_only_downwards() {
+    const SERVER: &str = "kvstore::server";
+    let files = sources(Path::new("src/server"));
+    let (_, overview) = files.iter().find(|(file, _)| module_of(file) == SERVER).expect("mod.rs");
+    let rows = overview.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('`').nth(1));
+    let order = Vec::from_iter(rows.map(|name| format!("{SERVER}::{name}")));
+    let row_of = |path: &str| order.iter().position(|module| is_within(path, module));
+    for Import { file, target } in imports(&files) {
+        let (module, below) = (module_of(&file), row_of(&target).unwrap_or(usize::MAX));
+        let is_downwards = module == SERVER || row_of(&module).is_some_and(|row| row <= below);
+        assert!(is_downwards, "{file} uses {target}, which is above it");
+    }
 }
 
 /// The order comes from the table in `peers/mod.rs`, so that the table cannot become outdated.

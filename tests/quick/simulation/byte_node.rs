@@ -6,11 +6,11 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use kvstore::unstable::replica::Replica;
-use kvstore::unstable::server::conn::Limits;
-use kvstore::unstable::server::message_bus::{Encryption, MessageBus};
-use kvstore::unstable::server::node::{Node, membership};
-use kvstore::unstable::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers};
+use kvstore::internals::replica::Replica;
+use kvstore::internals::server::conn::Limits;
+use kvstore::internals::server::message_bus::{Encryption, MessageBus};
+use kvstore::internals::server::node::{Node, membership};
+use kvstore::internals::server::peers::{LocalIdentity, NodeKey, PeerEntry, Peers};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{ConnectionId, Readiness};
 use kvstore_protocol::client::Response;
@@ -224,7 +224,7 @@ impl ByteNode {
 
     /// Checks that the connections' resource usage is within its limits.
     fn check_resource_limits(&self) {
-        for resource in kvstore::unstable::replica::Transport::resources(&self.node.bus) {
+        for resource in kvstore::internals::replica::Transport::resources(&self.node.bus) {
             if resource.used > resource.limit {
                 violated!(
                     "limits hold",

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore::unstable::replica::Replica;
+use kvstore::internals::replica::Replica;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_protocol::client::{Command, ResponseBody, RoleName};
 use kvstore_protocol::peer::PeerMessage;

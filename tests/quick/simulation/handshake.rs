@@ -1,8 +1,8 @@
 //! Message mode: a simplified peer handshake, and the decision whether to accept the link.
 
-use kvstore::unstable::replica::Replica;
-use kvstore::unstable::server::node::membership;
-use kvstore::unstable::server::peers::MembershipView;
+use kvstore::internals::replica::Replica;
+use kvstore::internals::server::node::membership;
+use kvstore::internals::server::peers::MembershipView;
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex};
 use kvstore_wire::entry::{Configuration, Member, MemberRecord};
 
@@ -20,7 +20,7 @@ pub(crate) struct Hello {
 
 /// A node's decision about a peer's hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Admission {
     Link,
     /// The peer was invited, so its arrival is reported to the leader.
     JoinRequest,
@@ -43,34 +43,34 @@ impl Hello {
 
     /// Decides whether to link, as the server does in `peers/trust/hello_checks.rs`. `listed` holds
     /// the nodes in `--peers`.
-    pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
+    pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Admission {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);
         let is_in = local.configurations.iter().any(has);
         match self.cluster {
-            _ if local.join_record.is_none() => Verdict::Link,
-            None if local.configurations.first().is_some_and(has) => Verdict::Link,
+            _ if local.join_record.is_none() => Admission::Link,
+            None if local.configurations.first().is_some_and(has) => Admission::Link,
             None => {
                 let record = local.configurations.last().and_then(|all| all.record(self.member.id));
                 if record.is_some_and(MemberRecord::is_awaited) && !is_in {
-                    Verdict::JoinRequest
+                    Admission::JoinRequest
                 } else {
-                    Verdict::NotMember
+                    Admission::NotMember
                 }
             }
-            Some(_) if is_in => Verdict::Link,
+            Some(_) if is_in => Admission::Link,
             Some((_, joined)) if joined > local.committed => {
                 match local.vouched.contains(&self.member)
                     || listed.contains(&index_of(self.member.id))
                 {
-                    true => Verdict::Link,
-                    false => Verdict::NotMember,
+                    true => Admission::Link,
+                    false => Admission::NotMember,
                 }
             }
             Some(_) => local
                 .removed
                 .get(&self.member)
                 .copied()
-                .map_or(Verdict::NotMember, Verdict::Removed),
+                .map_or(Admission::NotMember, Admission::Removed),
         }
     }
 }

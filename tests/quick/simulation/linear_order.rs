@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kvstore_protocol::client::{Operation as Written, Outcome, ResponseBody};
-use kvstore_testkit::checker::linearizability::{self, Operation, Return, Verdict};
+use kvstore_testkit::checker::linearizability::{self, Judgement, Operation, Return};
 use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::checker::violated;
@@ -25,9 +25,9 @@ pub(crate) fn check(operations: &Operations) -> bool {
         }
     }
     match linearizability::check(&keys, STEP_LIMIT) {
-        Verdict::Holds => true,
-        Verdict::Violated(violation) => violated!("linearizable by time", "{violation}"),
-        Verdict::Unknown { .. } => false,
+        Judgement::Holds => true,
+        Judgement::Violated(violation) => violated!("linearizable by time", "{violation}"),
+        Judgement::Unknown { .. } => false,
     }
 }
 

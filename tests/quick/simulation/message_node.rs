@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::unstable::replica::{ClientConnection, Replica, Transport};
-use kvstore::unstable::server::node::membership;
-use kvstore::unstable::server::peers::MembershipView;
+use kvstore::internals::replica::{ClientConnection, Replica, Transport};
+use kvstore::internals::server::node::membership;
+use kvstore::internals::server::peers::MembershipView;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::{Request, Response};
@@ -19,7 +19,7 @@ use kvstore_testkit::sim_disk::SimDisk;
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{Configuration, Member};
 
-use super::handshake::{Hello, Verdict};
+use super::handshake::{Admission, Hello};
 use super::node::{Connection, LinkRejection, Sent, TurnEffects, address, encoded, index_of};
 
 /// The maximum number of inputs per turn. The rest wait for the next turn.
@@ -244,16 +244,16 @@ impl MessageNode {
         effects: &mut TurnEffects,
     ) {
         let peer = index_of(hello.member.id);
-        let verdict = hello.judge(&membership(&self.replica), &self.listed);
-        if verdict == Verdict::Link {
+        let admission = hello.judge(&membership(&self.replica), &self.listed);
+        if admission == Admission::Link {
             self.assert_joined(&hello);
             return self.on_link_up(now, peer, LinkEnd { connection, hello, sent_at: None });
         }
-        if verdict == Verdict::JoinRequest {
+        if admission == Admission::JoinRequest {
             self.replica
                 .on_join_request(now, JoinRequest { member: hello.member, address: address(peer) });
         }
-        effects.rejected.push(rejection(&hello, connection, verdict));
+        effects.rejected.push(rejection(&hello, connection, admission));
     }
 
     /// Installs a new link, as the server does. A newer boot means that the previous process is
@@ -300,10 +300,10 @@ impl MessageNode {
         effects.is_joined =
             local.join_record.is_some() && !std::mem::replace(&mut self.is_member, true);
         for (peer, link) in self.links.clone() {
-            let verdict = link.hello.judge(&local, &self.listed);
-            if verdict != Verdict::Link {
+            let admission = link.hello.judge(&local, &self.listed);
+            if admission != Admission::Link {
                 self.drop_link(now, peer);
-                effects.rejected.push(rejection(&link.hello, link.connection, verdict));
+                effects.rejected.push(rejection(&link.hello, link.connection, admission));
             }
         }
     }
@@ -360,8 +360,8 @@ impl MessageNode {
     }
 }
 
-fn rejection(hello: &Hello, connection: Connection, verdict: Verdict) -> LinkRejection {
-    let removed = if let Verdict::Removed(index) = verdict { Some(index) } else { None };
+fn rejection(hello: &Hello, connection: Connection, admission: Admission) -> LinkRejection {
+    let removed = if let Admission::Removed(index) = admission { Some(index) } else { None };
     LinkRejection {
         peer: index_of(hello.member.id),
         process: (hello.member, hello.boot),

@@ -8,9 +8,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::unstable::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
-use kvstore::unstable::server::conn::Limits;
-use kvstore::unstable::server::peers::NodeKey;
+use kvstore::internals::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
+use kvstore::internals::server::conn::Limits;
+use kvstore::internals::server::peers::NodeKey;
+use kvstore::internals::verdict::State;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::worker::Wake;
@@ -419,11 +420,12 @@ impl SimNode {
     /// Returns whether the process learned in its last turn that it was removed from the cluster.
     /// If so, the removal is stored in its directory and the process must exit.
     pub(crate) fn take_removal(&mut self) -> Result<bool, WriteError> {
-        let index = match &mut self.process.as_mut().expect("the process runs").engine {
-            Engine::Messages(messages) => messages.take_removal(),
-            Engine::Bytes(bytes) => bytes.node.take_removal(),
-        };
-        index.map(|index| index.is_some())
+        let process = self.process.as_mut().expect("the process runs");
+        match &mut process.engine {
+            Engine::Messages(messages) => messages.take_removal().map(drop),
+            Engine::Bytes(bytes) => bytes.node.store_removal(),
+        }?;
+        Ok(process.replica().verdict(Instant::ZERO).holds(State::Removed))
     }
 }
 
@@ -457,11 +459,9 @@ impl Process {
 
     /// Returns the reason why the process must exit, if it found in its last turn that it cannot
     /// take part in the cluster.
-    pub(crate) fn take_unfit(&mut self) -> Option<String> {
-        match &mut self.engine {
-            Engine::Messages(_) => None,
-            Engine::Bytes(bytes) => bytes.node.take_unfit(),
-        }
+    pub(crate) fn misfit(&self) -> Option<String> {
+        let replica = self.replica();
+        replica.verdict(Instant::ZERO).holds(State::Unfit).then(|| replica.facts().misfit)
     }
 
     /// Returns whether a graceful shutdown has finished.

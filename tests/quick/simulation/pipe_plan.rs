@@ -1,7 +1,7 @@
 //! The socket parameters drawn from a seed, and the kinds of socket faults.
 
-use kvstore::unstable::replica::{Budget, SnapshotOptions};
-use kvstore::unstable::server::conn::Limits;
+use kvstore::internals::replica::{Budget, SnapshotOptions};
+use kvstore::internals::server::conn::Limits;
 use kvstore_wire::MAX_MEMBERS;
 
 use super::plan::{NetworkConditions, NodeLimits};

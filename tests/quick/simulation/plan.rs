@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::unstable::replica::SnapshotOptions;
+use kvstore::internals::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_raft::Config;
 use kvstore_store::{Quota, SessionLimits};

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use kvstore::client::unstable::dispatcher::{Completion, Dispatcher};
 use kvstore::client::{Error, Rejection};
-use kvstore::unstable::replica::{UserOptions, hash_password};
+use kvstore::internals::replica::{UserOptions, hash_password};
 use kvstore_core::time::Duration;
 use kvstore_protocol::client::users::{
     Access, AuthError, Grant, ROOT, Secret, TokenId, UserChange, UserCommand,

@@ -14,7 +14,7 @@ use kvstore::client::unstable::Admin;
 use kvstore::client::{
     Client, Error, KeyRange, Options, Rejection, StoreError, UnknownReason, WatchOptions,
 };
-use kvstore::unstable::replica::hash_password;
+use kvstore::internals::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
 use kvstore_local_cluster::{Cluster, TIMEOUT};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_testkit::checker::history::{Attempt, Ending, History};
 use kvstore_testkit::checker::history_lines::parse_attempts;
-use kvstore_testkit::checker::linearizability::{Verdict, check};
+use kvstore_testkit::checker::linearizability::{Judgement, check};
 use kvstore_testkit::checker::revisions;
 use kvstore_testkit::checker::store_model::Input;
 
@@ -72,8 +72,8 @@ pub(crate) fn unanswered(attempts: &[Attempt]) -> Option<&Attempt> {
     attempts.iter().find(|attempt| attempt.response().is_none() && is_patient(attempt.client))
 }
 
-fn holds<V: fmt::Display>(rule: &str, verdict: Verdict<V>) -> Result<()> {
-    ensure!(matches!(verdict, Verdict::Holds), "{rule}: {verdict}");
+fn holds<V: fmt::Display>(rule: &str, verdict: Judgement<V>) -> Result<()> {
+    ensure!(matches!(verdict, Judgement::Holds), "{rule}: {verdict}");
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::unstable::server::config::Timing;
+use kvstore::internals::server::config::Timing;
 use kvstore_local_cluster::stall_detector::StallDetector;
 use kvstore_local_cluster::{Cluster, LogLine};
 

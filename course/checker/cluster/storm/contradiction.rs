@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_linearizability::store_model::{Input, Output, Store};
-use kvstore_linearizability::{Operation, Return, Verdict, check};
+use kvstore_linearizability::{Judgement, Operation, Return, check};
 
 use super::clients::{Call, KEYS};
 
@@ -54,7 +54,7 @@ fn value_in(response: &str) -> Option<&str> {
 fn is_contradictory(calls: &[&Call]) -> bool {
     let history =
         BTreeMap::from([(String::new(), calls.iter().map(|call| operation(call)).collect())]);
-    matches!(check(&history, STEP_LIMIT), Verdict::Violated(_))
+    matches!(check(&history, STEP_LIMIT), Judgement::Violated(_))
 }
 
 fn operation(call: &Call) -> Operation<Store> {

@@ -2,8 +2,7 @@
 //! only warns.
 
 use anyhow::{Result, ensure};
-use kvstore::unstable::replica::UserOptions;
-use kvstore::unstable::server::config::UserFlags;
+use kvstore::unstable::{UserFlags, UserOptions};
 use kvstore_cli::ListenFlags;
 use kvstore_tls::CredentialFiles;
 use rustls::SupportedCipherSuite;

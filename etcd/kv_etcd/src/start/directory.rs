@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::unstable::server::write_restored;
+use kvstore::unstable::write_restored;
 use kvstore_core::types::{Incarnation, NodeId, Term};
 use kvstore_storage::{
     FileDisk, OpenError, OpenResult, Recovered, RecoveredSnapshot, Salvaged, Storage,

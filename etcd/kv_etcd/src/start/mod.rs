@@ -38,9 +38,7 @@ use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::unstable::server::config::ServerConfig;
-use kvstore::unstable::server::peers::{NodeKey, PeerEntry};
-use kvstore::unstable::server::{NodeContext, Server, take_ports};
+use kvstore::unstable::{NodeContext, NodeKey, PeerEntry, Server, ServerConfig, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_wire::entry::MemberRecord;
 

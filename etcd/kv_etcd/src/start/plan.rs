@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::url::Url;
-use kvstore::unstable::server::revision_at;
+use kvstore::unstable::revision_at;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_storage::Batch;
 use kvstore_store::StateMachine;
@@ -23,7 +23,7 @@ use kvstore_wire::layout::to_bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::advice::clocks_are_behind;
-use super::comparison::{Summary, Verdict};
+use super::comparison::{Choice, Summary};
 use super::directory::{Directory, Marker};
 use super::etcd_files::{self, EtcdFiles, EtcdLog, MAX_TERM};
 use super::progress::with_progress;
@@ -171,7 +171,7 @@ impl Start<'_> {
             self.config.bootstrap.new_cluster = Some(new_cluster_id(plan.cluster));
             return self.directory.write(Marker::History, &history);
         };
-        let Verdict { importers, unconfirmed } =
+        let Choice { importers, unconfirmed } =
             compare_data(proposals)?.expect("the comparison has ended");
         log::info!("this member imports {}", plan.source);
         for address in unconfirmed {

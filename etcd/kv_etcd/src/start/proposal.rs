@@ -5,7 +5,7 @@ use kvstore_core::types::{NodeId, Revision, Term};
 use kvstore_wire::entry::Member;
 use kvstore_wire::layout;
 
-use super::comparison::{self, Summary, Verdict};
+use super::comparison::{self, Choice, Summary};
 
 /// The summary of a [`Plan`](super::plan::Plan) that a member sends in its survey responses.
 #[derive(Clone)]
@@ -35,7 +35,7 @@ impl Proposal {
 }
 
 /// Compares the copies of etcd's data that `proposals` describe. See [`comparison::compare`].
-pub(super) fn compare_data(proposals: &[Proposal]) -> Result<Option<Verdict>> {
+pub(super) fn compare_data(proposals: &[Proposal]) -> Result<Option<Choice>> {
     let summaries: Option<Vec<_>> =
         proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
     comparison::compare(&summaries.context("a member has no data to import")?)

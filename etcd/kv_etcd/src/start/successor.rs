@@ -9,8 +9,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use kv_gateway::service::short_id;
-use kvstore::unstable::replica::whole_state;
-use kvstore::unstable::server::revision_at;
+use kvstore::unstable::{revision_at, whole_state};
 use kvstore_core::types::{Incarnation, Revision, Term};
 use kvstore_store::SessionLimits;
 use kvstore_wire::cluster_version::VersionRange;

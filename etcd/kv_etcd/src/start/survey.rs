@@ -10,9 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, anyhow};
-use kvstore::unstable::server::config::ServerConfig;
-use kvstore::unstable::server::peers::{NodeKey, SurveySigner};
-use kvstore::unstable::server::{NodeContext, NodeHandle};
+use kvstore::unstable::{NodeContext, NodeHandle, NodeKey, ServerConfig, SurveySigner};
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
 use kvstore_tls::Credential;
 use kvstore_wire::MAX_MEMBERS;

@@ -10,6 +10,7 @@ use std::{mem, thread};
 use anyhow::{Error, anyhow};
 
 use super::LOG_PERIOD;
+use kvstore::unstable::State;
 use kvstore_protocol::client::{NodeStatus, WarningKind};
 
 use super::directory::{Directory, Marker};
@@ -89,7 +90,7 @@ impl Watchdog {
     fn report_set_aside(&self) {
         // If the node has lost its directory, its current data may have been moved to a name that
         // looks set aside. Do not advise removing that.
-        let is_lost = self.surveyor.node.has_lost_directory();
+        let is_lost = self.surveyor.node.state() == Some(State::DirectoryLost);
         let data = SetAside::measure(&self.directory.path).filter(|_| !is_lost);
         let node = &self.surveyor.node;
         let warning = data.as_ref().zip(node.metrics()).and_then(|(data, metrics)| {
@@ -109,7 +110,7 @@ impl Watchdog {
     fn decide(&mut self) -> Decision {
         // A node that has lost its data directory must keep running: it serves nothing, cannot
         // write a marker file, and may have the only copy of the data.
-        if self.surveyor.node.has_lost_directory() {
+        if self.surveyor.node.state() == Some(State::DirectoryLost) {
             return Decision::Run;
         }
         self.observe();

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use kv_gateway::api::{
     MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
 };
-use kvstore::unstable::server::peers::NodeKey;
+use kvstore::internals::server::peers::NodeKey;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
 use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
 use kvstore_testkit::setup::eventually;

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use kvstore::unstable::restore::{BackupFile, describe_rejection};
+use kvstore::internals::restore::{BackupFile, describe_rejection};
 use kvstore_cli::write_table;
 use kvstore_core::types::ClusterId;
 use kvstore_process::stdin;

@@ -13,8 +13,8 @@ use std::process::ExitCode;
 pub(crate) use backup::{STDIN_PATH, read_backup, rejection, warning_lines};
 use clap::Args;
 use entries::Span;
-use kvstore::unstable::replica::{check_commands, state_of};
-use kvstore::unstable::server::StartError;
+use kvstore::internals::replica::{check_commands, state_of};
+use kvstore::internals::server::StartError;
 use kvstore_process::stdout;
 use kvstore_storage::{FileDisk, FileUse, Inspection, RecoveredSnapshot, inspect};
 use kvstore_store::{SessionLimits, StateMachine};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::advice::with_advice;
 use crate::{after_printing, fail};
-use kvstore::unstable::etcd_layout::{describe_missing_data, node_directory};
+use kvstore::internals::etcd_layout::{describe_missing_data, node_directory};
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]

@@ -9,7 +9,8 @@ use kvstore_wire::MAX_MEMBERS;
 use kvstore_wire::entry::Member;
 use rand::rngs::StdRng;
 
-use super::dialler::{Dial, Dialler, MAX_PAUSE};
+use super::MAX_PAUSE;
+use super::dialler::{Dial, Dialler};
 use super::dns::LOOK_UP_PAUSE;
 use super::peers_flag::PeerEntry;
 use crate::server::peers::effect::Effect;

@@ -8,7 +8,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::hello::DialNumber;
 use kvstore_wire::entry::Member;
 
-use super::dialler::MAX_PAUSE;
+use super::MAX_PAUSE;
 use super::dns::{Addresses, ProbeResult};
 
 #[derive(Debug, Default)]

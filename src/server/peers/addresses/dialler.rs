@@ -23,14 +23,10 @@ use kvstore_wire::entry::Member;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::MAX_PAUSE;
 use super::dial_back_queue::DialBackQueue;
 use super::dns::{Addresses, ProbeResult};
 use super::peers_flag::PeerEntry;
-
-/// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data
-/// directory waits a multiple of this pause before it bootstraps, so a longer pause would delay the
-/// first leader of every new cluster.
-pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// How many times an inconclusive redial (accepted, then closed) is repeated without a pause.
 const IMMEDIATE_REDIALS: u32 = 5;
 /// The pause between inconclusive redials once the immediate retries are used up.

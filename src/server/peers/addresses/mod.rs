@@ -12,6 +12,12 @@ mod dns;
 mod peers_flag;
 
 pub(super) use self::book::AddressBook;
-pub(super) use self::dialler::{Dial, DialError, DialFailure, Dialler, MAX_PAUSE, min_pause};
+pub(super) use self::dialler::{Dial, DialError, DialFailure, Dialler, min_pause};
 pub(super) use self::dns::ProbeResult;
 pub use self::peers_flag::{PeerEntry, warn_of_list};
+use kvstore_core::time::Duration;
+
+/// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data
+/// directory waits a multiple of this pause before it bootstraps, so a longer pause would delay the
+/// first leader of every new cluster.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(80);

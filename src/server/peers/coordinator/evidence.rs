@@ -51,7 +51,10 @@ impl Peers {
         if !self.view.has_leader {
             facts.missing = self.missing_addresses();
             states.extend(self.why_without_leader(now, !facts.missing.is_empty()));
-            states.extend(self.stranding(facts));
+            // Such a program compares the logs while no node runs, and has another remedy.
+            if !self.program_resolves_rollbacks {
+                states.extend(self.stranding(facts));
+            }
         }
         evidence
     }
@@ -59,10 +62,8 @@ impl Peers {
     /// Returns [`State::Stranded`] if that holds, and then fills in its `facts`.
     fn stranding(&self, facts: &mut Facts) -> Option<State> {
         let is_old_copy = self.clone_check == CloneCheck::Confirmed;
-        let stranding = self
-            .witnesses
-            .stranding(&self.view, is_old_copy, |member| self.links.is_linked(member))
-            .filter(|_| !self.program_resolves_rollbacks)?;
+        let is_linked = |member| self.links.is_linked(member);
+        let stranding = self.witnesses.stranding(&self.view, is_old_copy, is_linked)?;
         let label = |member: Member| format!("node {}", self.view.label(member.id));
         let list = |members: Vec<_>| Vec::from_iter(members.into_iter().map(label)).join(" and ");
         facts.copies = list(stranding.copies);

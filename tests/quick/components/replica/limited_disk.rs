@@ -11,8 +11,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use kvstore::unstable::replica::UserOptions;
-use kvstore::unstable::server::config::Timing;
+use kvstore::internals::replica::UserOptions;
+use kvstore::internals::server::config::Timing;
 use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 use kvstore_wire::cluster_version::VersionRange;
 

@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use kvstore::unstable::replica::state_of;
+use kvstore::internals::replica::state_of;
 use kvstore_core::types::{ClusterTime, LogIndex};
 use kvstore_protocol::peer::DigestReport;
 use kvstore_raft::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};

@@ -1,9 +1,12 @@
 //! Tests when a node checks the user of a request, how it paces logins, and how it keeps tokens
 //! alive.
 
+mod history;
+mod passwords;
+
 use std::assert_matches;
 
-use kvstore::unstable::replica::{UserOptions, hash_password};
+use kvstore::internals::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::journal::{Fact, JournalRequest};
@@ -493,101 +496,6 @@ fn token_reaches_a_follower_in_a_snapshot_and_survives_a_restart_of_all_nodes() 
 }
 
 #[test]
-fn wrong_password_delays_only_the_logins_of_its_host() {
-    let mut world = closed();
-    assert_eq!(call(&mut world, 0, login_from(1, 1, "guess")), failed(WrongPassword));
-    world.ask(0, 1, login_from(1, 2, APP));
-    assert_eq!(call(&mut world, 0, login_from(2, 1, APP)), written(false));
-    assert_eq!(call(&mut world, 0, login("unknown", "", "new")), failed(WrongPassword));
-    world.pass(249);
-    assert_eq!(body_of(&mut world, 1), None);
-    world.pass(1);
-    assert_eq!(body_of(&mut world, 1), Some(written(false)));
-}
-
-#[test]
-fn clients_that_retry_an_old_password_delay_no_login_from_their_host() {
-    let mut world = closed();
-    for name in [APP, "deleted"] {
-        assert_eq!(call(&mut world, 0, login_of(name, 1, 0, "old")), failed(WrongPassword));
-        world.pass(250);
-        for connection in 0..20 {
-            let retry = login_of(name, 1, connection, "old");
-            assert_eq!(call(&mut world, 0, retry), failed(WrongPassword));
-        }
-    }
-    for name in [ROOT, APP] {
-        assert_eq!(call(&mut world, 0, login_of(name, 1, 0, name)), written(false));
-    }
-    // A password that was wrong can be set, and is then accepted.
-    let password = Secret::new("old");
-    let request = as_root(RequestBody::HashPassword { name: APP.into(), password, salt: 1 });
-    assert_matches!(call(&mut world, 0, request), ResponseBody::Users(UserReport::Hash(_)));
-    commit(&mut world, changing(UserChange::SetPassword(APP.into(), hash("old"))));
-    assert_eq!(call(&mut world, 0, login_from(1, 0, "old")), written(false));
-}
-
-#[test]
-fn each_new_guess_takes_a_pause_and_lets_other_users_and_connections_go_first() {
-    // Each case gives the user and the connection of a guess, by its number.
-    let cases: [fn(u64) -> (String, u64); 4] = [
-        |number| (APP.into(), number),
-        |_| (APP.into(), 0),
-        |_| (ROOT.into(), 1),
-        |number| (format!("unknown-{number}"), 1),
-    ];
-    for guess in cases {
-        let mut world = closed();
-        for number in 1..=20 {
-            let (name, connection) = guess(number);
-            world.ask(0, number, login_of(&name, 1, connection, &format!("guess-{number}")));
-        }
-        world.ask(0, 21, login_of(ROOT, 1, 0, ROOT));
-        world.settle();
-        world.pass(250);
-        assert_eq!(body_of(&mut world, 21), Some(written(false)));
-        world.pass(250);
-        assert_eq!((1..=20).filter_map(|id| body_of(&mut world, id)).count(), 3);
-    }
-}
-
-#[test]
-fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
-    let mut world = closed();
-    // The check of this password does not finish, so all later logins wait.
-    world.free[0].set_stalled(true);
-    world.ask(0, 1, login_from(99, 1, "guess"));
-    world.settle();
-    let flood = |world: &mut World, name: &str, host, connection| {
-        for _ in 0..256 {
-            let now = world.now;
-            let body = login_of(name, host, connection, "guess");
-            let request = Request { id: 2, time_left_ms: 5_000, options: Default::default(), body };
-            world.node(0).on_request(now, ClientConnection(1), request);
-        }
-        world.settle();
-        let responses = std::mem::take(&mut world.network.responses);
-        256 - responses.len()
-    };
-    let accepted = [(APP, 1), (APP, 2), (ROOT, 1), (ROOT, 3), ("other", 4)]
-        .map(|(name, connection)| flood(&mut world, name, 1, connection));
-    assert_eq!(accepted, [225, 14, 1, 14, 1], "users and connections share a host's limit");
-    let of_other_hosts: usize = (2..30).map(|host| flood(&mut world, APP, host, 1)).sum();
-    assert_eq!(accepted.iter().sum::<usize>() + of_other_hosts, 4_096);
-    assert!(is_busy(&call(&mut world, 0, login_from(50, 0, APP))));
-    assert_eq!(body_of(&mut world, 1), None);
-    assert_eq!(
-        call(&mut world, 0, with_token(APP, ephemeral_put(1, "app/k", "v"))),
-        written(false)
-    );
-
-    world.node(0).on_client_gone(ClientConnection(1));
-    world.free[0].set_stalled(false);
-    world.settle();
-    assert_eq!(call(&mut world, 0, login_from(1, 0, APP)), written(false));
-}
-
-#[test]
 fn invitation_without_an_address_is_rejected_while_authentication_or_tls_is_on() {
     let mut with_tls = World::bootstrapped(3);
     with_tls.node(0).note_tls();
@@ -741,15 +649,6 @@ fn leader_ignores_a_root_password_from_a_non_member() {
     }
 }
 
-#[test]
-fn password_that_has_matched_needs_no_further_check_but_an_unknown_user_does() {
-    let mut world = closed();
-    world.free[0].set_stalled(true);
-    assert_eq!(call(&mut world, 0, login(APP, APP, "second")), written(false));
-    world.ask(0, 1, login("unknown", APP, "third"));
-    assert_eq!(body_of(&mut world, 1), None);
-}
-
 /// Reads the journal of `node` with a password, from a `host` whose turn it is.
 fn read_journal(
     world: &mut World,
@@ -861,125 +760,4 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     let ResponseBody::Usage(page) = body else { panic!("{body:?}") };
     let segments = Vec::from_iter(page.segments.iter().map(|item| &item.segment[..]));
     assert_eq!((segments, page.lease_bytes), (vec![&b"lock"[..]], 0));
-}
-
-/// Returns one node with authentication on, whose revisions 2 to 4 have written `app/k`. The user
-/// has got its last role after those.
-fn closed_with_history() -> World {
-    let disks = vec![Free::default()];
-    disks[0].users.replace(options(None));
-    let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
-    for value in ["first", "second", "third"] {
-        commit(&mut world, Operation::Put { key: "app/k".into(), value: value.into() });
-    }
-    commit(&mut world, changing(UserChange::AddRole("later".into())));
-    commit(&mut world, grant_role("later"));
-    world
-}
-
-/// Lets so much time pass that all revisions but the newest are in the older part of the history.
-/// Calls `meanwhile` every ten seconds.
-fn age_history(world: &mut World, mut meanwhile: impl FnMut(&mut World)) {
-    for _ in 0..100 {
-        meanwhile(world);
-        world.step(10_000);
-    }
-}
-
-fn as_app(body: RequestBody) -> Call {
-    by(Requester::user(Proof::Certificate(APP.into())), body)
-}
-
-/// Returns the response to a read of the older part of [`closed_with_history`].
-fn hidden() -> ResponseBody {
-    ResponseBody::Error(RequestError::Store(StoreError::Compacted { oldest: Revision(4) }))
-}
-
-/// Promise: The older history.
-#[test]
-fn newer_user_neither_reads_nor_watches_the_older_part_of_the_history() {
-    let mut world = closed_with_history();
-    age_history(&mut world, |_| {});
-    let watch = |from, previous, resumed| RequestBody::Watch {
-        keys: KeyRange::prefix("app/"),
-        from: Revision(from),
-        previous,
-        credit: u32::MAX,
-        resumed,
-        attributed: true,
-    };
-    let range = Range::new(KeyRange::key("app/k")).with_revision(Revision(3));
-    for body in [
-        RequestBody::Range { range: range.clone(), stale: false },
-        RequestBody::ResultPage { range: range.clone(), stale: true },
-        watch(3, false, false),
-        watch(3, false, true),
-    ] {
-        assert_eq!(call(&mut world, 0, as_app(body)), hidden());
-    }
-    // Events without their previous pairs would make a revert delete the keys.
-    let with_previous = call(&mut world, 0, as_app(watch(4, true, false)));
-    let compacted = StoreError::Compacted { oldest: Revision(5) };
-    assert_eq!(with_previous, ResponseBody::Error(RequestError::Store(compacted)));
-    let read = call(&mut world, 0, as_root(RequestBody::Range { range, stale: false }));
-    assert_matches!(read, ResponseBody::Range(page) if page.pairs[0].value == "second");
-
-    let watches =
-        [(2, as_app(watch(4, false, false)), 4, 1), (3, as_root(watch(2, true, false)), 1, 3)];
-    for (id, request, oldest, count) in watches {
-        world.ask(0, id, request);
-        world.settle();
-        let created = ResponseBody::WatchCreated { oldest: Revision(oldest) };
-        assert_eq!(body_of(&mut world, id), Some(created));
-        let body = body_of(&mut world, id);
-        let Some(ResponseBody::AttributedEvents { attributions, .. }) = body else {
-            panic!("{body:?}")
-        };
-        let actors = Vec::from_iter(attributions.into_iter().map(|it| it.actor));
-        assert_eq!(actors, vec![Actor::User(ROOT.into()); count]);
-    }
-}
-
-#[test]
-fn scan_without_root_continues_into_the_older_part_until_it_pauses() {
-    let range = |revision| Range::new(KeyRange::key("app/k")).with_revision(Revision(revision));
-    let page = |revision| RequestBody::ResultPage { range: range(revision), stale: true };
-    let mut world = closed_with_history();
-    commit(&mut world, changing(UserChange::AddUser("other".into(), None)));
-    commit(&mut world, changing(UserChange::GrantRole { user: "other".into(), role: APP.into() }));
-    age_history(&mut world, |world| {
-        assert_matches!(call(world, 0, as_app(page(3))), ResponseBody::Range(_));
-        assert_matches!(call(world, 0, as_root(page(2))), ResponseBody::Range(_));
-    });
-    // The hold of one user opens nothing for another.
-    let other = Requester::user(Proof::Certificate("other".into()));
-    assert_eq!(call(&mut world, 0, by(other, page(3))), hidden());
-    // Neither a new scan nor the revision that only root is scanning has become readable.
-    for body in [RequestBody::Range { range: range(3), stale: false }, page(2)] {
-        assert_eq!(call(&mut world, 0, as_app(body)), hidden());
-    }
-    age_history(&mut world, |_| {});
-    assert_eq!(call(&mut world, 0, as_app(page(3))), hidden());
-}
-
-#[test]
-fn watcher_that_loses_root_keeps_only_the_watch_that_has_left_the_older_part() {
-    let mut world = closed_with_history();
-    commit(&mut world, grant_role(ROOT));
-    age_history(&mut world, |_| {});
-    // The first watch runs out of credit after revision 2.
-    for (id, credit) in [(1, 1), (2, u32::MAX)] {
-        let (keys, from) = (KeyRange::prefix("app/"), Revision(2));
-        let (previous, resumed, attributed) = (false, false, false);
-        let watch = RequestBody::Watch { keys, from, previous, credit, resumed, attributed };
-        world.ask(0, id, as_app(watch));
-        world.settle();
-        assert_matches!(body_of(&mut world, id), Some(ResponseBody::WatchCreated { .. }));
-    }
-    world.network.responses.clear();
-    for write in [super::ranges::write(1, revoke_role(ROOT)), put(2, "app/k", "fourth")] {
-        assert_eq!(call(&mut world, 0, as_root(write)), written(false));
-    }
-    assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(needs("the role root")), None]);
-    assert_matches!(body_of(&mut world, 2), Some(ResponseBody::Events { .. }));
 }

@@ -4,7 +4,7 @@
 //! There are no faults, and round trips take 30 ms. A snapshot has many chunks, and the writes
 //! during one transfer soon exceed what the log normally retains.
 
-use kvstore::unstable::replica::SnapshotOptions;
+use kvstore::internals::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_testkit::sim_disk::End;
 

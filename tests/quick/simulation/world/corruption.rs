@@ -5,7 +5,7 @@
 //! disks and the other nodes' states.
 
 use bytes::Bytes;
-use kvstore::unstable::replica::Replica;
+use kvstore::internals::replica::Replica;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_protocol::client::{

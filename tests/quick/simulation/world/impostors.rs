@@ -406,7 +406,7 @@ impl World {
         let machine = &mut self.impostors.running.get_mut(&site).expect("it took a turn").machine;
         let is_removed = machine.take_removal().expect("its disk has no faults");
         let process = machine.process.as_mut().expect("the process is running");
-        if is_removed || process.take_unfit().is_some() {
+        if is_removed || process.misfit().is_some() {
             return self.end_impostor(site, End::Kill);
         }
         let mut wake =

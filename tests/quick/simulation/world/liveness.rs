@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, Rejection, StoreError};
-use kvstore::unstable::replica::{ClientConnection, Replica};
+use kvstore::internals::replica::{ClientConnection, Replica};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_protocol::client::{Request, RequestBody, ResponseBody, RoleName};
@@ -498,7 +498,7 @@ fn ask_replica(replica: &mut Replica, now: Instant, request: Request) -> Option<
     responses.0
 }
 
-impl kvstore::unstable::replica::Transport for ResponseSink {
+impl kvstore::internals::replica::Transport for ResponseSink {
     fn send(&mut self, _: kvstore_wire::entry::Member, _: &kvstore_protocol::peer::PeerMessage) {}
 
     fn reply(&mut self, client: ClientConnection, response: &kvstore_protocol::client::Response) {

@@ -1,7 +1,7 @@
 //! Simulated membership changes: operator commands, replacement machines and permanently lost
 //! disks.
 
-use kvstore::unstable::server::node::membership;
+use kvstore::internals::server::node::membership;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::{MemberChange, Request, RequestBody};

@@ -5,7 +5,7 @@
 //! second, and heartbeats queue behind it. The leader's timeout is long enough that it does not
 //! step down.
 
-use kvstore::unstable::replica::SnapshotOptions;
+use kvstore::internals::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;
 

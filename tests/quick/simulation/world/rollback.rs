@@ -4,8 +4,8 @@
 //! on, and judges them by their responses and their disks.
 
 use bytes::Bytes;
-use kvstore::unstable::replica::{Replica, whole_state};
-use kvstore::unstable::verdict::State;
+use kvstore::internals::replica::{Replica, whole_state};
+use kvstore::internals::verdict::State;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_protocol::client::{

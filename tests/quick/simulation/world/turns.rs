@@ -1,6 +1,6 @@
 //! The life cycle of simulated processes: starting, running turns and exiting.
 
-use kvstore::unstable::verdict::State;
+use kvstore::internals::verdict::State;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
 use kvstore_storage::{JobKind, OpenError};
@@ -209,7 +209,7 @@ impl World {
             self.checker.membership.on_removal_stored(member);
             self.trace.line(self.now, || format!("node {} learns that it was removed", node + 1));
             self.end_process(node, End::Kill);
-        } else if let Some(why) = process.take_unfit() {
+        } else if let Some(why) = process.misfit() {
             let versions = process.versions;
             self.on_unfit(node, versions, &why);
             self.end_process(node, End::Kill);

@@ -4,7 +4,7 @@
 //! writing client. Each measurement is compared with the minimum that the protocol's round trips
 //! allow.
 
-use kvstore::unstable::replica::SnapshotOptions;
+use kvstore::internals::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::RoleName;
 use kvstore_raft::Raft;

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::unstable::server::peers::NodeKey;
+use kvstore::internals::server::peers::NodeKey;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::hello::{

@@ -1,7 +1,7 @@
 //! Compares the linearizability search with a brute-force check of every order, on short random
 //! histories.
 
-use kvstore_testkit::checker::linearizability::{Model, Operation, Return, Verdict, check};
+use kvstore_testkit::checker::linearizability::{Judgement, Model, Operation, Return, check};
 use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -150,14 +150,14 @@ fn search_agrees_with_brute_force() {
         let expected = explains(&operations);
         counts[usize::from(expected)] += 1;
         match check(&one_key(operations.clone()), STEP_LIMIT) {
-            Verdict::Holds => assert!(expected, "seed {seed}: no order explains {operations:#?}"),
-            Verdict::Violated(why) => {
+            Judgement::Holds => assert!(expected, "seed {seed}: no order explains {operations:#?}"),
+            Judgement::Violated(why) => {
                 assert!(
                     !expected,
                     "seed {seed}: a valid order exists, but the checker reported: {why}"
                 )
             }
-            Verdict::Unknown { .. } => panic!("seed {seed}: not decided"),
+            Judgement::Unknown { .. } => panic!("seed {seed}: not decided"),
         }
     }
     assert!(
@@ -171,7 +171,7 @@ fn violation_names_the_first_unexplainable_response() {
     let mut violations = 0;
     for seed in 0..HISTORIES {
         let operations = random_history(seed);
-        let Verdict::Violated(why) = check(&one_key(operations.clone()), STEP_LIMIT) else {
+        let Judgement::Violated(why) = check(&one_key(operations.clone()), STEP_LIMIT) else {
             continue;
         };
         violations += 1;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kvstore_testkit::checker::history::{Attempt, Ending, History};
-use kvstore_testkit::checker::linearizability::{Model, Verdict};
+use kvstore_testkit::checker::linearizability::{Judgement, Model};
 use kvstore_testkit::checker::revisions::{self, RevisionViolation};
 use kvstore_testkit::checker::store_model::{Input, Output, Store};
 use rand::rngs::StdRng;
@@ -112,8 +112,8 @@ fn revision_check_agrees_with_brute_force() {
         let attempts = random_history(seed);
         let history = History::new(attempts.clone()).expect("no write is repeated");
         let holds = match revisions::check(&history, STEP_LIMIT) {
-            Verdict::Holds => true,
-            Verdict::Violated(RevisionViolation::WrongState { .. }) => false,
+            Judgement::Holds => true,
+            Judgement::Violated(RevisionViolation::WrongState { .. }) => false,
             verdict => panic!("seed {seed}: every revision is true, but {verdict}"),
         };
         let expected = some_revisions_explain(&attempts, 0, &mut Vec::new());

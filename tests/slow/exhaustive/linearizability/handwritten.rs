@@ -7,7 +7,7 @@ use std::path::Path;
 
 use kvstore_testkit::checker::history::{Attempt, Ending, History};
 use kvstore_testkit::checker::history_lines::parse_attempts;
-use kvstore_testkit::checker::linearizability::{Operation, Verdict, check};
+use kvstore_testkit::checker::linearizability::{Judgement, Operation, check};
 use kvstore_testkit::checker::revisions::{self, RevisionViolation};
 use kvstore_testkit::checker::store_model::{Input, Output, Store};
 use serde_json::Value as Json;
@@ -24,7 +24,7 @@ fn findings(attempts: Vec<Attempt>) -> [String; 2] {
 
 fn by_time(history: &History) -> String {
     match check(&history.by_key(), STEP_LIMIT) {
-        Verdict::Violated(why) => format!("stuck at {}", op_id(history, &why.key, &why.stuck)),
+        Judgement::Violated(why) => format!("stuck at {}", op_id(history, &why.key, &why.stuck)),
         verdict => verdict.to_string(),
     }
 }
@@ -39,9 +39,9 @@ fn op_id(history: &History, key: &str, stuck: &Operation<Store>) -> u64 {
 
 fn by_revision(history: &History) -> String {
     match revisions::check(history, STEP_LIMIT) {
-        Verdict::Violated(RevisionViolation::Twice { .. }) => "twice".to_owned(),
-        Verdict::Violated(RevisionViolation::WentBack { .. }) => "went back".to_owned(),
-        Verdict::Violated(RevisionViolation::WrongState { .. }) => "wrong state".to_owned(),
+        Judgement::Violated(RevisionViolation::Twice { .. }) => "twice".to_owned(),
+        Judgement::Violated(RevisionViolation::WentBack { .. }) => "went back".to_owned(),
+        Judgement::Violated(RevisionViolation::WrongState { .. }) => "wrong state".to_owned(),
         verdict => verdict.to_string(),
     }
 }
@@ -84,7 +84,7 @@ fn handwritten_histories_get_their_expected_verdicts() {
 
 #[test]
 fn explanation_of_a_stale_read_says_what_was_overwritten() {
-    let Verdict::Violated(why) = check(&history("stale-read-bad.jsonl").by_key(), STEP_LIMIT)
+    let Judgement::Violated(why) = check(&history("stale-read-bad.jsonl").by_key(), STEP_LIMIT)
     else {
         panic!("a stale read is a violation");
     };

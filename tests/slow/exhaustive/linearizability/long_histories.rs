@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use kvstore_testkit::checker::history::{Attempt, Ending, History};
-use kvstore_testkit::checker::linearizability::{Model, Verdict, check};
+use kvstore_testkit::checker::linearizability::{Judgement, Model, check};
 use kvstore_testkit::checker::revisions;
 use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 use rand::rngs::StdRng;
@@ -96,9 +96,9 @@ fn run_of_three_hundred_operations_with_unknown_outcomes_holds() {
     for seed in 0..20 {
         let history = history(random_run(seed, 300, CLIENTS));
         let verdict = check(&history.by_key(), STEP_LIMIT);
-        assert_matches!(verdict, Verdict::Holds, "seed {seed}: {verdict}");
+        assert_matches!(verdict, Judgement::Holds, "seed {seed}: {verdict}");
         let verdict = revisions::check(&history, STEP_LIMIT);
-        assert_matches!(verdict, Verdict::Holds, "seed {seed}: {verdict}");
+        assert_matches!(verdict, Judgement::Holds, "seed {seed}: {verdict}");
     }
 }
 
@@ -107,9 +107,9 @@ fn run_of_three_hundred_operations_with_a_stale_read_is_a_violation() {
     for seed in 0..20 {
         let history = history(with_a_stale_read(random_run(seed, 300, CLIENTS)));
         let verdict = check(&history.by_key(), STEP_LIMIT);
-        assert_matches!(verdict, Verdict::Violated(_), "seed {seed}: {verdict}");
+        assert_matches!(verdict, Judgement::Violated(_), "seed {seed}: {verdict}");
         let verdict = revisions::check(&history, STEP_LIMIT);
-        assert_matches!(verdict, Verdict::Violated(_), "seed {seed}: {verdict}");
+        assert_matches!(verdict, Judgement::Violated(_), "seed {seed}: {verdict}");
     }
 }
 
@@ -134,9 +134,9 @@ fn run_of_fifty_clients_on_ten_keys_holds_and_with_a_stale_read_is_a_violation()
         (0..10).flat_map(|key| on_key(key, run(key))).collect()
     };
     let verdict = check(&history(keys(false)).by_key(), STEP_LIMIT);
-    assert_matches!(verdict, Verdict::Holds, "{verdict}");
+    assert_matches!(verdict, Judgement::Holds, "{verdict}");
     let verdict = check(&history(keys(true)).by_key(), STEP_LIMIT);
-    let is_found = matches!(&verdict, Verdict::Violated(why) if why.key == "k7");
+    let is_found = matches!(&verdict, Judgement::Violated(why) if why.key == "k7");
     assert!(is_found, "{verdict}");
 }
 
@@ -158,7 +158,7 @@ fn run_that_is_not_decided_within_the_limit_is_unknown() {
     let verdict = check(&history(run.into_iter().chain([read]).collect()).by_key(), 250);
     assert_matches!(
         verdict,
-        Verdict::Violated(_),
+        Judgement::Violated(_),
         "a violation of another key is still found: {verdict}"
     );
 }

@@ -5,7 +5,7 @@
 use std::assert_matches;
 
 use kvstore_testkit::checker::history::{Attempt, Ending, History};
-use kvstore_testkit::checker::linearizability::{Verdict, check};
+use kvstore_testkit::checker::linearizability::{Judgement, check};
 use kvstore_testkit::checker::revisions;
 use kvstore_testkit::checker::store_model::{Input, Output, Value};
 use rand::rngs::StdRng;
@@ -146,11 +146,11 @@ fn both_checks_detect_a_mutated_history() {
             reported += 1;
             let history = History::new(run).expect("each write has its own number");
             let by_time = check(&history.by_key(), STEP_LIMIT);
-            assert_matches!(by_time, Verdict::Violated(_), "{name}, seed {seed}: {by_time}");
+            assert_matches!(by_time, Judgement::Violated(_), "{name}, seed {seed}: {by_time}");
             let by_revision = revisions::check(&history, STEP_LIMIT);
             assert_matches!(
                 by_revision,
-                Verdict::Violated(_),
+                Judgement::Violated(_),
                 "{name}, seed {seed}: {by_revision}"
             );
         }
@@ -178,6 +178,6 @@ fn duplicated_revision_is_a_violation() {
         *revision = stolen;
         let verdict = revisions::check(&History::new(twice).expect("distinct writes"), STEP_LIMIT);
         let is_same = first == second;
-        assert!(is_same || matches!(verdict, Verdict::Violated(_)), "seed {seed}: {verdict}");
+        assert!(is_same || matches!(verdict, Judgement::Violated(_)), "seed {seed}: {verdict}");
     }
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvstore_testkit::checker::linearizability::{Model, Operation, Verdict, Violation, check};
+use kvstore_testkit::checker::linearizability::{Judgement, Model, Operation, Violation, check};
 
 use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
@@ -23,11 +23,11 @@ fn read(path: &Path) -> String {
 fn disagreement<M: Model>(
     name: &str,
     holds: bool,
-    verdict: &Verdict<Violation<M>>,
+    verdict: &Judgement<Violation<M>>,
 ) -> Option<String> {
     match verdict {
-        Verdict::Holds if holds => None,
-        Verdict::Violated(_) if !holds => None,
+        Judgement::Holds if holds => None,
+        Judgement::Violated(_) if !holds => None,
         _ => Some(format!("{name} should hold: {holds}, but {verdict}")),
     }
 }

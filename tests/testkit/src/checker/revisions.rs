@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::history::{Attempt, History};
-use super::linearizability::{Model, Operation, Verdict};
+use super::linearizability::{Judgement, Model, Operation};
 use super::store_model::Store;
 
 /// An inconsistency among the revisions of a history.
@@ -36,10 +36,10 @@ pub enum RevisionViolation {
 }
 
 /// Checks a history's revisions, with at most `step_limit` steps for each key.
-pub fn check(history: &History, step_limit: u64) -> Verdict<RevisionViolation> {
+pub fn check(history: &History, step_limit: u64) -> Judgement<RevisionViolation> {
     let numbered = Numbered::all_of(history);
     if let Some(violation) = made_twice(&numbered).or_else(|| went_back(&numbered)) {
-        return Verdict::Violated(violation);
+        return Judgement::Violated(violation);
     }
     let made: BTreeSet<u64> = numbered
         .iter()
@@ -54,11 +54,11 @@ pub fn check(history: &History, step_limit: u64) -> Verdict<RevisionViolation> {
     for (key, operations) in keys {
         match Replay::new(&operations, &made, step_limit).run() {
             Replayed::Explained => {}
-            Replayed::Wrong(violation) => return Verdict::Violated(violation),
+            Replayed::Wrong(violation) => return Judgement::Violated(violation),
             Replayed::OutOfSteps => undecided = undecided.or(Some(key.to_owned())),
         }
     }
-    undecided.map_or(Verdict::Holds, |key| Verdict::Unknown { key, steps: step_limit })
+    undecided.map_or(Judgement::Holds, |key| Judgement::Unknown { key, steps: step_limit })
 }
 
 impl fmt::Display for RevisionViolation {

@@ -1,4 +1,4 @@
-//! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same verdict
+//! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same choice
 //! from the same [`Summary`] of each member, without any I/O.
 //!
 //! The copy must be *confirmed* by a majority of the members, because etcd's database has no
@@ -47,7 +47,7 @@ layout! {
 }
 
 /// The result of a successful comparison.
-pub(super) struct Verdict {
+pub(super) struct Choice {
     /// The members that write the chosen data to their stores. All others receive it from the
     /// leader.
     pub(super) importers: Vec<NodeId>,
@@ -60,7 +60,7 @@ pub(super) struct Verdict {
 ///
 /// # Errors
 /// Fails if no copy is both confirmed and complete, or if the chosen one does not fit some member.
-pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
+pub(super) fn compare(all: &[&Summary]) -> Result<Option<Choice>> {
     if !all.iter().all(|one| all.iter().all(|other| one.key_digests.contains_key(&other.revision)))
     {
         return Ok(None);
@@ -105,7 +105,7 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     if importers.is_empty() {
         importers.push(chosen.id);
     }
-    Ok(Some(Verdict { importers, unconfirmed }))
+    Ok(Some(Choice { importers, unconfirmed }))
 }
 
 impl Summary {

@@ -35,8 +35,8 @@ fn check(indexes: &[u64], change: impl FnOnce(&mut [Summary]), expected: &str) {
     let mut all = members(indexes);
     change(&mut all);
     let found = match compare(&Vec::from_iter(&all)) {
-        Ok(Some(verdict)) => {
-            format!("{:?}", Vec::from_iter(verdict.importers.iter().map(|id| id.0)))
+        Ok(Some(choice)) => {
+            format!("{:?}", Vec::from_iter(choice.importers.iter().map(|id| id.0)))
         }
         Ok(None) => "waiting".to_owned(),
         Err(error) => format!("{error:#}"),

@@ -15,7 +15,7 @@ use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kvstore::unstable::replica::memory_for_quota;
+use kvstore::unstable::memory_for_quota;
 use kvstore_core::types::mebibytes;
 use kvstore_storage::StorageOptions;
 use kvstore_store::{EtcdSnapshot, EtcdSnapshotError};

@@ -110,7 +110,7 @@ fn try_compare(plan: &Plan, local: &Local, survey: &Survey) -> Result<Decision> 
     }
     Ok(match compare_data(&proposals)? {
         None => Decision::Wait("waiting for the other members to compare their data".to_owned()),
-        Some(verdict) if verdict.importers.contains(&plan.local) => Decision::Form(proposals),
+        Some(choice) if choice.importers.contains(&plan.local) => Decision::Form(proposals),
         Some(_) => {
             Decision::Wait(format!("waiting until another member has imported {}", plan.source))
         }

@@ -61,7 +61,7 @@ mod tests;
 
 use std::time::Duration;
 
-use kvstore::unstable::server::peers::dial_wait;
+use kvstore::unstable::dial_wait;
 use kvstore_core::types::Incarnation;
 use kvstore_wire::entry::{Member, MemberRecord};
 

@@ -203,7 +203,7 @@ fn restore_on_all_members_raises_the_revision_and_keeps_leases() -> Result<()> {
     members[1..].iter_mut().try_for_each(Member::kill)?;
     members[1..].iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
     // The first member has already read the clock, so the members propose different revisions.
-    let now = kvstore::unstable::server::revision_at(std::time::SystemTime::now()).0 as i64;
+    let now = kvstore::internals::server::revision_at(std::time::SystemTime::now()).0 as i64;
     start_all(&mut members)?;
     all_have(&members, "key", "saved")?;
     let revision = header(&members[0])?.2;

@@ -1,6 +1,6 @@
 //! Clusters and scenarios for `slow_machine_tests.rs`.
 
-use kvstore::unstable::server::peers::dial_wait;
+use kvstore::internals::server::peers::dial_wait;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_testkit::sim_disk::End;
 

@@ -7,9 +7,9 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use kvstore::unstable::server::conn::Limits;
-use kvstore::unstable::server::message_bus::{Encryption, Inbound, MessageBus};
-use kvstore::unstable::server::peers::{LocalIdentity, MembershipView, NodeKey, PeerEntry, Peers};
+use kvstore::internals::server::conn::Limits;
+use kvstore::internals::server::message_bus::{Encryption, Inbound, MessageBus};
+use kvstore::internals::server::peers::{LocalIdentity, MembershipView, NodeKey, PeerEntry, Peers};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};

@@ -1,7 +1,7 @@
 //! Fuzz target: HTTP input parses to the same requests however it is split into reads.
 
 use bytes::BytesMut;
-use kvstore::unstable::server::http::{self, AfterResponse, HttpRequest, RequestOrigin};
+use kvstore::internals::server::http::{self, AfterResponse, HttpRequest, RequestOrigin};
 use kvstore_net::ListenerKind;
 
 /// Runs the target. The first byte is the offset at which the rest is split.

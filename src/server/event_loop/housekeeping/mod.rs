@@ -14,14 +14,14 @@ use kvstore_net::{PassedConnection, Socket, Stream};
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_protocol::client::{Warning, WarningKind};
 
-pub(super) use self::journal::JournalUpkeep;
-pub(super) use self::listen_name::ListenName;
-pub(super) use self::monitoring::Monitoring;
+pub(in crate::server) use self::journal::JournalUpkeep;
+pub(in crate::server) use self::listen_name::ListenName;
+pub(in crate::server) use self::monitoring::Monitoring;
 use self::revision_clock::lead_over_clock;
 pub use self::revision_clock::revision_at;
 use super::Server;
-use super::conn::Adopted;
 use crate::replica::Transport;
+use crate::server::conn::Adopted;
 
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
@@ -31,28 +31,28 @@ const DIRECTORY_PERIOD: Duration = Duration::from_secs(1);
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// The schedule of the periodic work.
-pub(super) struct Housekeeping {
-    pub(super) has_tls: bool,
+pub(in crate::server) struct Housekeeping {
+    pub(in crate::server) has_tls: bool,
     /// The limit of the process's memory, or `None` if the node does not measure that memory.
-    pub(super) memory: Option<MemoryLimit>,
+    pub(in crate::server) memory: Option<MemoryLimit>,
     /// When the memory is next measured.
-    pub(super) measure_at: Instant,
+    pub(in crate::server) measure_at: Instant,
     /// When the data directory is next checked.
-    pub(super) check_directory_at: Instant,
+    pub(in crate::server) check_directory_at: Instant,
     /// The number of writes that had been rejected for lack of space at the previous check.
-    pub(super) rejected_writes: u64,
+    pub(in crate::server) rejected_writes: u64,
     /// Whether this process has warned that the revision is ahead of the clock.
-    pub(super) has_warned_of_clock: bool,
+    pub(in crate::server) has_warned_of_clock: bool,
     /// When the node next reports to its handle, or `None` if it has none.
-    pub(super) report_at: Option<Instant>,
-    pub(super) journal: JournalUpkeep,
-    pub(super) listen_name: Option<ListenName>,
-    pub(super) monitoring: Option<Monitoring>,
+    pub(in crate::server) report_at: Option<Instant>,
+    pub(in crate::server) journal: JournalUpkeep,
+    pub(in crate::server) listen_name: Option<ListenName>,
+    pub(in crate::server) monitoring: Option<Monitoring>,
 }
 
 impl Housekeeping {
     /// Returns when the next turn must begin, even if the node has nothing to do.
-    pub(super) fn next_wake(&self, now: Instant) -> Option<Instant> {
+    pub(in crate::server) fn next_wake(&self, now: Instant) -> Option<Instant> {
         // No event announces a reload of the certificates, after which a turn must close the
         // affected connections.
         let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
