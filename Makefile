@@ -33,8 +33,8 @@ test: ## Runs the quick tests, or every test that matches NAME=text.
 ci: ## Runs the gate, which every change must pass.
 	.ci/run
 
-# Runs the long suite, which has everything that the gate leaves out. `make check-all PART=store`
-# runs one part, and `make check-all PART=--help` lists them.
+# Runs the parts of the long suite that have not passed on this commit. `make check-all PART=store`
+# runs one part, PART=--help lists them, and PART=--status prints their results.
 check-all: ## Runs the long suite, or one part of it with PART=name.
 	.ci/check-all $(PART)
 
