@@ -59,13 +59,14 @@ fn one_seed_twice_is_the_same_run() {
 }
 
 /// Each of these seeds catches one of the bugs in `tests/tools/planted`.
+///
+/// Promise: A single history.
+/// Promise: A cut link to the leader.
 #[test]
 fn a_few_seeds_with_a_gateway_violate_no_rule() {
     suite::assert_seeds_pass(&Gateways::default(), Mode::Gateway, [204, 1024, 6094]);
 }
 
-/// Promise: A single history.
-/// Promise: Availability.
 #[test]
 fn many_seeds_violate_no_rule() {
     suite::assert_many_seeds_pass(&Gateways::default());

@@ -163,6 +163,7 @@ mod tests {
         (now.cluster_version, now.records().iter().map(|record| record.cluster_version).collect())
     }
 
+    /// Promise: Rolling upgrades.
     #[test]
     fn cluster_version_is_raised_once_all_members_ran_the_new_release_long_enough() {
         let tried = Some((NEW, 600));

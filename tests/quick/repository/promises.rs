@@ -2,6 +2,7 @@
 //!
 //! A promise is a `###` heading in one of [`PAGES`]. A test names it with a line in its doc comment,
 //! such as `/// Promise: Durability.` One of Raft's scripts uses `#` instead of `///`.
+//! `.ci/select-tests` derives the gate's slow tests from these lines.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -18,13 +18,13 @@ fn one_seed_twice_is_the_same_run() {
     suite::assert_one_seed_is_reproducible(&NativeClients);
 }
 
+/// Promise: A single history.
+/// Promise: Availability.
 #[test]
 fn a_few_seeds_with_whole_messages_violate_no_rule() {
     suite::assert_seeds_pass(&NativeClients, Mode::Messages, 1..=5);
 }
 
-/// Promise: A single history.
-/// Promise: Availability.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn many_seeds_violate_no_rule() {

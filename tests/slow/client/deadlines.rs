@@ -109,6 +109,7 @@ fn write_without_a_response_is_unknown_at_its_deadline() {
     assert!(!error.is_definite(), "{error}");
 }
 
+/// Promise: Deadlines.
 #[test]
 fn write_meets_its_deadline_when_the_socket_is_full() {
     let node = FakeNode::alone(Box::new(|_| Reaction::StopReading));
@@ -124,6 +125,7 @@ fn write_meets_its_deadline_when_the_socket_is_full() {
     }
 }
 
+/// Promise: Deadlines.
 #[test]
 fn read_from_an_unresponsive_node_times_out_at_its_deadline() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));

@@ -61,6 +61,7 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     assert_eq!(write_of(at_leader), write_of(at_other));
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn unresponsive_leader_is_skipped_and_the_next_write_goes_to_the_new_one() {
     let nodes = FakeNode::cluster(vec![Box::new(|_| Reaction::Ignore), Box::new(|_| written(11))]);

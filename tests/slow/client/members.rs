@@ -60,6 +60,7 @@ fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<Stri
     client.change_members(&change.clone().into()).map(|reply| reply.value.message().to_owned())
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn membership_change_that_may_have_applied_is_reported_as_unknown() {
     let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };

@@ -68,6 +68,7 @@ fn wait_until_listed(cluster: &Cluster, ask: usize, places: &[(usize, usize)]) -
     })
 }
 
+/// Promise: Availability.
 #[test]
 fn nodes_that_come_back_with_their_addresses_rotated_find_each_other() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &SOON)?;

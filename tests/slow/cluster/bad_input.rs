@@ -108,6 +108,7 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Durability.
 #[test]
 fn directory_in_use_is_rejected_with_the_owners_pid() -> Result<()> {
     let cluster = bootstrapped(3)?;
@@ -335,6 +336,7 @@ fn both_sides_mention_the_old_directory_of_a_single_node() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn duplicate_id_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
@@ -348,6 +350,7 @@ fn duplicate_id_is_rejected_and_both_sides_log_it() -> Result<()> {
     )
 }
 
+/// Promise: A single history.
 #[test]
 fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
@@ -375,6 +378,7 @@ fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     check_unharmed(&cluster)
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn directory_of_another_cluster_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;

@@ -68,6 +68,7 @@ fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<
     run(command, b"")
 }
 
+/// Promise: Certificates.
 #[test]
 fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Result<()> {
     require_program("openssl");

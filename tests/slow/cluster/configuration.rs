@@ -123,6 +123,7 @@ fn import_of_a_wrong_file_names_the_problem_and_changes_nothing() -> Result<()> 
     Ok(())
 }
 
+/// Promise: Import and revert.
 #[test]
 fn change_beyond_one_transaction_is_refused_unless_it_may_be_split() -> Result<()> {
     let cluster = bootstrapped(1)?;

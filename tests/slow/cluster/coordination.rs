@@ -210,6 +210,7 @@ fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_a
     Ok(())
 }
 
+/// Promise: Leases.
 #[test]
 fn renewed_lease_outlives_a_failover_and_an_abandoned_one_expires_but_not_early() -> Result<()> {
     let (mut cluster, leader) = running(3)?;
@@ -239,6 +240,7 @@ fn renewed_lease_outlives_a_failover_and_an_abandoned_one_expires_but_not_early(
     Ok(())
 }
 
+/// Promise: Leases.
 #[test]
 fn lease_deadline_counts_from_the_request_and_not_from_a_late_response() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -321,6 +323,7 @@ fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result
     Ok(())
 }
 
+/// Promise: Watches.
 #[test]
 fn slow_watcher_delays_no_other_and_fails_only_once_it_is_behind_the_history() -> Result<()> {
     let cluster = bootstrapped(1)?;

@@ -140,6 +140,7 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Exactly-once writes.
 #[test]
 fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
     let cluster = bootstrapped(3)?;
@@ -168,6 +169,7 @@ fn txn_runs_one_branch_at_one_revision_and_only_once() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn retried_txn_whose_history_is_gone_reports_that_it_was_applied() -> Result<()> {
     let cluster = bootstrapped(1)?;

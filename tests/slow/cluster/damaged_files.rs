@@ -26,6 +26,7 @@ fn start(cluster: &Cluster, node: usize) -> Result<ProcessOutput> {
     run(cluster.command(node), b"")
 }
 
+/// Promise: Damage detection.
 #[test]
 fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

@@ -193,6 +193,7 @@ fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()>
     Ok(())
 }
 
+/// Promise: Full disks.
 #[test]
 fn follower_exits_when_its_disk_is_full_and_catches_up_after_a_restart() -> Result<()> {
     let (mut cluster, disks) = with_small_disks(&[2])?;
@@ -233,7 +234,6 @@ fn on_btrfs(script: &str) -> Result<(Cluster, SmallDisk)> {
     Ok((cluster, disk))
 }
 
-/// Promise: Full disks.
 #[test]
 fn node_under_a_quota_of_btrfs_rejects_writes_until_the_quota_is_raised() -> Result<()> {
     // The log itself can meet the quota, while a spare is being written or just after one has fitted.
@@ -256,7 +256,6 @@ fn fill_quota(mebibytes: u32) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Full disks.
 #[test]
 fn node_on_btrfs_that_another_program_fills_rejects_even_deletes() -> Result<()> {
     let (cluster, disk) = on_btrfs("true")?;
@@ -303,8 +302,6 @@ fn is_low(line: &str) -> bool {
 
 /// The disk has space for only one node's snapshot. Depending on timing, the other nodes abort
 /// their snapshots or never start them. No node may exit.
-///
-/// Promise: Full disks.
 #[test]
 fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;

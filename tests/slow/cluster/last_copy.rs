@@ -35,6 +35,7 @@ fn with_colour() -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn only_survivor_is_saved_only_on_request_and_restores_its_writes() -> Result<()> {
     let mut old = with_colour()?;
@@ -97,6 +98,7 @@ fn copy_comes_from_the_only_endpoint_and_from_no_other_member() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn with_authentication_only_the_certificate_or_the_password_of_root_gets_the_copy() -> Result<()> {
     let (mut cluster, files) = secured(1)?;

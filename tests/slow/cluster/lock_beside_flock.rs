@@ -106,7 +106,6 @@ fn expect_held(
     Ok(())
 }
 
-/// Promise: Locks and elections.
 #[test]
 fn successful_job_holds_the_lock_at_least_as_long_as_under_flock() -> Result<()> {
     if !getuid().is_root() {

@@ -79,6 +79,7 @@ fn lock_passes_on_the_token_the_streams_and_the_exit_status() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -230,6 +231,7 @@ fn signals_reach_the_locked_command() -> Result<()> {
     wait_for_contenders(&cluster, 0)
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn command_is_terminated_and_then_killed_if_the_lease_cannot_be_renewed() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -251,6 +253,7 @@ fn command_is_ended_if_the_key_of_its_lock_is_deleted() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn watchdog_ends_the_command_if_kv_client_is_killed() -> Result<()> {
     let cluster = bootstrapped(1)?;
@@ -260,6 +263,7 @@ fn watchdog_ends_the_command_if_kv_client_is_killed() -> Result<()> {
     expect_end_before_next_holder(&cluster, child)
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn watchdog_ends_the_command_if_kv_client_is_stopped() -> Result<()> {
     let cluster = bootstrapped(1)?;

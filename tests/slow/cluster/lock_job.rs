@@ -170,6 +170,7 @@ fn close_leaves_every_descendant_running_unless_the_lock_is_lost() -> Result<()>
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn background_process_of_a_successful_command_finishes_under_the_lock() -> Result<()> {
     let cluster = bootstrapped(1)?;

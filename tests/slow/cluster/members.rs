@@ -152,7 +152,6 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     Ok(())
 }
 
-/// Promise: Online membership changes.
 #[test]
 fn replacement_joins_from_another_port_only_once_the_operator_has_named_it() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 4)?;
@@ -355,6 +354,7 @@ fn command_whose_goal_is_met_succeeds_and_a_mistyped_replacement_does_not() -> R
     Ok(())
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn changes_that_would_stop_the_cluster_are_rejected_with_a_hint() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
@@ -493,6 +493,7 @@ fn unreachable_replacement_does_not_displace_a_returning_member() -> Result<()> 
     Ok(())
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
@@ -514,6 +515,7 @@ fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<(
     Ok(())
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn uncommitted_membership_change_is_never_reported_as_done() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;

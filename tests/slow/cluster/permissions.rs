@@ -197,6 +197,7 @@ fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
     Ok(run(command, bytes)?.stdout)
 }
 
+/// Promise: Certificates.
 #[test]
 fn only_probes_work_without_a_certificate() -> Result<()> {
     require_program("openssl");

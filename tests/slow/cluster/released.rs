@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use kvstore_testkit::released::{check_transcript, for_each_release, unpack};
 use kvstore_testkit::setup::{prepared_with, program, run};
 
+/// Promise: Rolling upgrades.
 #[test]
 fn data_directory_keeps_its_keys_leases_users_history_and_sessions() -> Result<()> {
     for_each_release("kvstore", |folder| {
@@ -18,6 +19,7 @@ fn data_directory_keeps_its_keys_leases_users_history_and_sessions() -> Result<(
     })
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn backup_restores_its_keys_leases_and_users() -> Result<()> {
     ["kvstore", "kv_etcd"].into_iter().try_for_each(|name| {

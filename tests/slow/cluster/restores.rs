@@ -82,6 +82,8 @@ pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 }
 
 /// The restored node serves immediately, and the other nodes join it with empty directories.
+///
+/// Promise: Consistent backups.
 #[test]
 fn restored_cluster_has_all_data_whichever_node_was_restored() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(2_000)?;
@@ -190,6 +192,7 @@ fn damage(file: &Path, text: &str) -> Result<Vec<u8>> {
     Ok(content)
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn damaged_log_is_restored_fully_if_possible_and_otherwise_only_with_up_to_damage() -> Result<()> {
     let mut old = bootstrapped(1)?;
@@ -465,6 +468,7 @@ fn compressed_backup_is_inspected_and_restored_through_a_process_substitution() 
     Ok(())
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn restore_into_a_non_empty_directory_is_rejected() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
@@ -492,6 +496,7 @@ fn restore_into_a_non_empty_directory_is_rejected() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn interrupted_restore_blocks_startup_and_can_be_repeated() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(100)?;
@@ -533,6 +538,7 @@ fn restore_on_a_full_disk_leaves_nothing_behind() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn watch_and_keep_alive_report_an_outage_and_fail_once_the_cluster_is_replaced() -> Result<()> {
     let mut cluster = bootstrapped(1)?;

@@ -33,6 +33,7 @@ fn rejects(cluster: &Cluster, node: usize, files: &Path, name: &str) -> Result<b
     Ok(run(command, b"")?.stderr.contains("was revoked"))
 }
 
+/// Promise: Certificates.
 #[test]
 fn revocation_ends_connections_and_holds_on_a_replaced_node_until_it_is_lifted() -> Result<()> {
     let (mut cluster, files) = secured(3)?;

@@ -110,6 +110,7 @@ fn lone_node_grows_only_with_join_and_then_forms_no_second_cluster() -> Result<(
     Ok(())
 }
 
+/// Promise: A single history.
 #[test]
 fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() -> Result<()> {
     let mut cluster = grown(1, 3)?;
@@ -153,6 +154,7 @@ fn replaced_node_without_peers_rejoins_by_its_advice() -> Result<()> {
     Ok(())
 }
 
+/// Promise: A single history.
 #[test]
 fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_cluster() -> Result<()>
 {
@@ -172,6 +174,7 @@ fn two_emptied_nodes_that_list_only_each_other_do_not_bootstrap_beside_their_clu
     Ok(())
 }
 
+/// Promise: A single history.
 #[test]
 fn node_with_join_does_not_bootstrap_although_no_cluster_dials_it() -> Result<()> {
     let mut cluster = Cluster::new(program(), 1, |_, _| vec!["--join".to_owned()])?;

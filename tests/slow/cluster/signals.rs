@@ -18,6 +18,7 @@ use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
 use crate::raw::Raw;
 
+/// Promise: Rolling upgrades.
 #[test]
 fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Result<()> {
     let (mut cluster, _) = running(3)?;
@@ -54,6 +55,7 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
     })
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()> {
     // The leader gives its successor one heartbeat interval to catch up. A long interval allows for
@@ -93,6 +95,7 @@ fn killed_node_refuses_new_connections_as_soon_as_old_ones_break() -> Result<()>
     Ok(())
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn stopped_leader_is_replaced_and_follows_when_it_resumes() -> Result<()> {
     let mut cluster = bootstrapped_with(3, &BRISK)?;

@@ -78,6 +78,7 @@ fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn stale_directory_is_rejected_and_does_not_count_toward_a_majority() -> Result<()> {
     for node in [0, 2] {
@@ -143,6 +144,7 @@ fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

@@ -107,6 +107,7 @@ fn deadlines_of_both_clients_count_a_suspend() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn kv_client_and_its_watchdog_each_end_the_command_after_a_suspend() -> Result<()> {
     for is_stopped in [false, true] {

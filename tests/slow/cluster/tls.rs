@@ -118,6 +118,7 @@ fn cluster_with_certificates_serves_and_survives_the_death_of_its_leader() -> Re
     Ok(())
 }
 
+/// Promise: Certificates.
 #[test]
 fn client_without_a_valid_certificate_is_rejected_with_a_reason() -> Result<()> {
     let this = Secured::bootstrapped()?;

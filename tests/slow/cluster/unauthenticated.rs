@@ -98,6 +98,7 @@ fn node_rejects_forged_client_certificates() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Certificates.
 #[test]
 fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
     require_program("openssl");
@@ -175,6 +176,7 @@ fn overheard(
     Ok(Some(fs::read_to_string(report.path())?))
 }
 
+/// Promise: Certificates.
 #[test]
 fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
     require_program("strace");

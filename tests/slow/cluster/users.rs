@@ -179,6 +179,7 @@ fn encodings(secret: &[u8]) -> Vec<String> {
     forms
 }
 
+/// Promise: Permissions.
 #[test]
 fn neither_the_trace_nor_the_event_stream_shows_data_or_secrets() -> Result<()> {
     const KEY: &str = "marker-of-a-key";
@@ -293,6 +294,7 @@ fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<(
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn watch_and_lease_outlast_a_failover_and_a_new_login_but_not_a_revocation() -> Result<()> {
     let mut cluster = closed(3)?;
@@ -366,6 +368,7 @@ fn closed_with_tls(names_users: bool) -> Result<(Cluster, TempDir)> {
     Ok((cluster, files))
 }
 
+/// Promise: Permissions.
 #[test]
 fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<()> {
     let (cluster, files) = closed_with_tls(true)?;
@@ -431,6 +434,7 @@ fn common_name_is_no_user_without_client_cert_auth() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result<()> {
     let (cluster, files) = closed_with_tls(true)?;
@@ -455,6 +459,7 @@ fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn connection_without_a_certificate_cannot_claim_a_name() -> Result<()> {
     let claim = Requester::user(Proof::Certificate(ROOT.into()));
@@ -539,6 +544,7 @@ fn unusable_root_password_stops_the_start() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Result<()> {
     let mut old = closed(1)?;

@@ -308,7 +308,6 @@ fn cluster_of_old_copies_serves_again_on_its_latest_directories() -> Result<()> 
     check_serves(&cluster, "on none of the copies")
 }
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn cluster_of_old_copies_names_the_newest_directory_once_it_hears_every_node() -> Result<()> {
     let (mut cluster, last_revision) = cluster_of_old_copies()?;

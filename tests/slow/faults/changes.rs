@@ -45,6 +45,7 @@ fn wait_for_voters(scenario: &Scenario, expected: &[usize]) -> Result<()> {
     })
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn lost_directories_replaced_under_load_and_kills_lose_and_repeat_nothing() -> Result<()> {
     ScenarioConfig::new("members-replaced").play(|scenario| {

@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use crate::scenario::{Scenario, ScenarioConfig};
 
+/// Promise: Exactly-once writes.
 #[test]
 fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
     ScenarioConfig::new("leader-killed").play(|scenario| {
@@ -30,6 +31,7 @@ fn leader_killed_again_and_again_loses_and_repeats_nothing() -> Result<()> {
     })
 }
 
+/// Promise: Durability.
 #[test]
 fn minority_killed_and_then_all_at_once_loses_and_repeats_nothing() -> Result<()> {
     ScenarioConfig { nodes: 5, ..ScenarioConfig::new("minority-then-all-killed") }.play(
@@ -100,6 +102,8 @@ const MARGIN: u64 = 200;
 
 /// A tiny log limit causes a snapshot every few writes, so nodes die while taking, sending and
 /// installing snapshots. Every data directory must remain valid.
+///
+/// Promise: Transparent snapshots and restarts.
 #[test]
 fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Result<()> {
     ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }

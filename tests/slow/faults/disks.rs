@@ -19,6 +19,8 @@ fn inject(scenario: &Scenario, node: usize, fault: &str) -> Result<Injection> {
 /// Fails one sync, alternately on the leader and on a follower. The node must exit immediately and
 /// log why, because a later successful sync would not prove that the data is on disk. After a
 /// restart it must have lost nothing.
+///
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
     require_injection()?;

@@ -21,6 +21,7 @@ const ROUNDS: usize = 4;
 /// How many calls must succeed during each fault, and again after it.
 const CALLS_PER_STEP: u64 = 40;
 
+/// Promise: A single history.
 #[test]
 fn embedded_nodes_are_linearizable_under_faults() -> Result<()> {
     run_and_judge()

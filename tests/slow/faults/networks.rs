@@ -79,6 +79,7 @@ fn play_shape(
     Ok((scenario.mesh().disturbed() > before).then_some(()))
 }
 
+/// Promise: Linearizable reads.
 #[test]
 fn partitions_that_drop_traffic_keep_the_history_linearizable() -> Result<()> {
     let config = ScenarioConfig { nodes: 5, links: true, ..ScenarioConfig::new("cut-in-silence") };

@@ -16,6 +16,8 @@ pub(crate) const MEASURING_MS: std::ops::Range<u64> = 1000..1100;
 
 /// While the leader is paused, a new leader may accept writes. Clients that prefer the old leader
 /// then check that it serves no stale reads after it resumes.
+///
+/// Promise: Linearizable reads.
 #[test]
 fn paused_leader_serves_no_stale_reads() -> Result<()> {
     ScenarioConfig::new("leader-stopped").play(|scenario| {
@@ -28,6 +30,7 @@ fn paused_leader_serves_no_stale_reads() -> Result<()> {
     })
 }
 
+/// Promise: Linearizable reads.
 #[test]
 fn paused_follower_serves_no_stale_reads() -> Result<()> {
     ScenarioConfig { nodes: 5, ..ScenarioConfig::new("follower-stopped") }.play(|scenario| {

@@ -196,6 +196,7 @@ fn recurring_pauses_of_both_followers_raise_the_timeouts() -> Result<()> {
     })
 }
 
+/// Promise: Slow machines.
 #[test]
 fn slow_leader_steps_aside_and_says_why() -> Result<()> {
     // With these timeouts, only a transfer can change the leader.

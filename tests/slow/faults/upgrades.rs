@@ -133,7 +133,6 @@ fn check_previous_client(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> Result<()> {
     let since = Instant::now();
@@ -180,7 +179,6 @@ fn mixed_cluster_replaces_a_frozen_leader_of_each_release_and_reads_on_followers
     })
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn upgrade_from_the_previous_release_raises_the_version_and_keeps_the_earlier_rules() -> Result<()>
 {
@@ -226,7 +224,6 @@ fn upgrade_from_the_previous_release_raises_the_version_and_keeps_the_earlier_ru
     })
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
 {
@@ -321,7 +318,6 @@ fn ensure_unsupported(response: &ResponseBody, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing_a_link()
 -> Result<()> {
@@ -356,7 +352,6 @@ fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing
     })
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_release()
 -> Result<()> {
@@ -393,7 +388,6 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
     })
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
     let (old, new) = (program(), next_release());
@@ -493,7 +487,6 @@ fn add_state(client: &Client, name: &'static str) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
     let (previous, this, next) = (&previous_release(), &program(), &next_release());

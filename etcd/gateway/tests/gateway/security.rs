@@ -242,6 +242,7 @@ fn http_listener_needs_no_certificate_and_reports_when_certificates_expire() -> 
     Ok(())
 }
 
+/// Promise: Certificates of callers.
 #[test]
 fn caller_without_a_certificate_from_the_ca_is_rejected() -> Result<()> {
     let secured = Secured::start()?;

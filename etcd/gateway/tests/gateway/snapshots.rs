@@ -236,7 +236,6 @@ fn is_backup_reported(cluster: &Cluster) -> Result<bool> {
     Ok(pages.contains("\nkvstore_last_backup_timestamp_seconds "))
 }
 
-/// Promise: Snapshots move between etcd and kvstore.
 #[test]
 fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_node() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

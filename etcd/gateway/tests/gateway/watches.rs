@@ -529,8 +529,6 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
 }
 
 /// Casbin's watcher reads the first event of every response, and panics if there is none.
-///
-/// Promise: The same responses as etcd.
 #[test]
 fn idle_watch_of_a_go_client_gets_no_progress_that_it_did_not_ask_for() -> Result<()> {
     let mut store = Store::start(1)?;

@@ -187,7 +187,6 @@ fn request_may_take_any_time_to_arrive_unless_its_caller_has_a_deadline() {
     assert_eq!(script.callers.ended[&slow], Ok(()));
 }
 
-/// Promise: Local reads of `kv_etcd`.
 #[test]
 fn serializable_reads_and_new_watches_are_local_and_reflect_earlier_responses() {
     let mut script = member_that_becomes(healthy);

@@ -121,6 +121,7 @@ fn assert_ok(response: Result<String>) {
     assert!(response.ends_with("200"), "{response}");
 }
 
+/// Promise: Unix accounts.
 #[test]
 fn node_serves_only_its_account_and_root_but_probes_and_metrics_to_all() -> Result<()> {
     let machine = Machine::new(&["kvstore", "kv_client"])?;
@@ -448,6 +449,7 @@ fn member_is_private_to_clients_at_its_default_address_and_to_peers_at_any() -> 
     joiner.prints("--insecure")
 }
 
+/// Promise: Unix accounts.
 #[test]
 fn other_account_is_served_only_while_authentication_is_on() -> Result<()> {
     let machine = Machine::new(&["kv_etcd", "kv_client"])?;

@@ -68,6 +68,7 @@ fn serves_peer(stream: &mut (impl Read + Write)) -> bool {
     ask(stream, FrameKind::Survey) == Some(FrameKind::SurveyResponse as u8)
 }
 
+/// Promise: Certificates.
 #[test]
 fn each_listener_serves_only_its_role_and_its_ca() -> Result<()> {
     let clients = Ca::new()?;

@@ -144,6 +144,7 @@ fn assert_replicates(members: &[Member]) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn impostor_cannot_replace_a_dead_member_from_any_address() -> Result<()> {
     let mut members = running(3)?;
@@ -356,6 +357,8 @@ fn member_dials_with_its_client_certificate_and_within_its_tls_versions() -> Res
 }
 
 /// The attacker has the member's address, and even its data directory.
+///
+/// Promise: Certificates.
 #[test]
 fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<()> {
     let ca = Ca::new()?;

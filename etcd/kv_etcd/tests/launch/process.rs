@@ -105,6 +105,7 @@ fn waiting_member_serves_probes_but_holds_grpc_and_systemd_until_it_is_ready() -
     Ok(())
 }
 
+/// Promise: Linearizable reads.
 #[test]
 fn member_that_restarts_without_a_majority_serves_its_status_but_no_outdated_keys() -> Result<()> {
     let mut members = running(2)?;

@@ -68,6 +68,7 @@ fn follower_carries_many_calls_and_large_values() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Exactly-once writes.
 #[test]
 fn puts_on_a_follower_are_applied_once_if_the_leader_dies_or_freezes() -> Result<()> {
     for signal in [Signal::KILL, Signal::STOP] {

@@ -43,7 +43,6 @@ fn check_upgrade_and_downgrade(old: &Path, new: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Promise: Rolling upgrades.
 #[test]
 fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_call() -> Result<()> {
     check_upgrade_and_downgrade(&kvstore_testkit::previous_release("kv_etcd"), Path::new(KV_ETCD))

@@ -115,6 +115,7 @@ fn call_until_rejected(member: &Member) -> Result<()> {
     anyhow::bail!("{} has not asked for a user", member.name)
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn new_cluster_with_a_root_password_is_closed_from_its_first_call() -> Result<()> {
     for (variable, value) in
@@ -225,6 +226,7 @@ fn closed_cluster_gains_and_loses_members() -> Result<()> {
     assert_enforced(&members[1..], &token)
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn forced_member_keeps_the_users_but_not_their_tokens() -> Result<()> {
     let mut members = closed_cluster(2)?;
@@ -306,7 +308,6 @@ fn describe_users(member: &Member) -> Result<String> {
     commands.iter().map(|command| member.etcdctl(command)).collect()
 }
 
-/// Promise: Authentication stays on.
 #[test]
 fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapshot() -> Result<()> {
     kvstore_testkit::require_etcd();

@@ -43,6 +43,7 @@ fn cluster_that_skips_releases_rises_to_the_highest_version_and_keeps_its_data()
     }
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn nothing_new_is_stored_or_sent_in_cluster_version_4() {
     let mut world = with_put(4);

@@ -194,6 +194,7 @@ fn idle_cluster_compacted_to_its_tip_brings_a_follower_back_without_a_write() {
     world.assert_same(150..200);
 }
 
+/// Promise: Transparent snapshots and restarts.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn follower_killed_at_any_moment_of_a_transfer_comes_back_and_catches_up() {

@@ -162,6 +162,7 @@ fn forged_peer_hellos_are_rejected() -> Result<()> {
     })
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn raft_messages_without_a_hello_are_rejected() -> Result<()> {
     let target = Target::new()?;

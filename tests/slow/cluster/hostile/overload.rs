@@ -78,6 +78,8 @@ fn named_sessions_over_the_limit_are_rejected() -> Result<()> {
 
 /// The followers are stopped, so nothing commits. The leader appends writes up to its limit, and
 /// then responds with `Busy`.
+///
+/// Promise: Resource limits.
 #[test]
 fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     let target = Target::with(&PATIENT)?;

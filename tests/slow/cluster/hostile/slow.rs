@@ -37,6 +37,7 @@ fn dribble(raw: &mut Raw, bytes: impl Iterator<Item = u8>) -> Result<()> {
     raw.rest().map(|_| ())
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn idle_and_slow_handshakes_are_closed() -> Result<()> {
     let target = Target::new()?;

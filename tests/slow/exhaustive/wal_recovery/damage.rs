@@ -208,6 +208,7 @@ fn segment_of_an_older_copy_is_rejected() {
     assert_eq!(outcome_with(&node, LAST, older.content(LAST)), Outcome::Damaged);
 }
 
+/// Promise: Damage detection.
 #[test]
 fn records_swapped_doubled_or_missing_are_rejected() {
     let node = marked();
@@ -275,6 +276,7 @@ fn corrupt_record_length_is_rejected() {
     }
 }
 
+/// Promise: Damage detection.
 #[test]
 fn random_damage_never_panics_and_never_invents() {
     let (node, _, _) = unsynced();

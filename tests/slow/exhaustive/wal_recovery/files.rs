@@ -53,6 +53,7 @@ fn open_to_others(path: &Path) -> Vec<u32> {
     modes.collect()
 }
 
+/// Promise: Unix accounts.
 #[test]
 fn start_makes_the_directory_and_its_files_private() {
     let parent = tempfile::tempdir().unwrap();

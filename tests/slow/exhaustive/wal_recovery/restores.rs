@@ -177,6 +177,7 @@ fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
     assert!(std::fs::read(&path).unwrap() == bytes && names() == 1);
 }
 
+/// Promise: Unix accounts.
 #[test]
 fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
     let bytes = snapshot_file();
@@ -241,6 +242,7 @@ fn is_restored(disk: &SimDisk) -> bool {
     }
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn crash_at_each_operation_of_a_restore_leaves_nothing_to_start_from_by_mistake() {
     let mut finished = 0;

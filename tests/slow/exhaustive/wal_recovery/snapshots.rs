@@ -331,6 +331,7 @@ fn survives_each(seed: u64, end: End, fault: impl Fn(u64) -> Fault, stride: usiz
     assert!(count * stride > 200, "the script takes more than {count} operations");
 }
 
+/// Promise: Durability.
 #[test]
 fn snapshot_and_install_with_a_crash_at_each_operation_lose_nothing() {
     for seed in 0..3 {
@@ -453,6 +454,7 @@ fn small_node() -> Node {
     node
 }
 
+/// Promise: Damage detection.
 #[test]
 fn snapshot_with_a_flipped_bit_is_rejected_with_its_file_and_offset() {
     let node = small_node();

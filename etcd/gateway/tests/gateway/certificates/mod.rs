@@ -146,7 +146,6 @@ const REJECTED: [(&str, &str); 19] = [
     ("of-revoked-ca", "was revoked"),
 ];
 
-/// Promise: Certificates of callers.
 #[test]
 fn gateway_accepts_the_same_client_certificates_as_etcd() -> Result<()> {
     require_program("curl");

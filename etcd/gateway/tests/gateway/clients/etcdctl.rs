@@ -129,7 +129,6 @@ fn etcdctl_reads_writes_and_compacts() -> Result<()> {
     etcdctl.expect_error("get a --rev=1000", "required revision is a future revision")
 }
 
-/// Promise: A failover fails no call.
 #[test]
 fn etcdctl_watch_and_keep_alive_continue_through_a_leader_kill() -> Result<()> {
     require_program("etcdctl");
@@ -205,7 +204,6 @@ fn etcdctl_lock_and_kv_client_lock_exclude_each_other() -> Result<()> {
     waiter.finish()
 }
 
-/// Promise: Locks through the gateway.
 #[test]
 fn lock_service_etcdctl_and_kv_client_take_turns_through_leader_kills() -> Result<()> {
     require_program("etcdctl");

@@ -50,7 +50,6 @@ fn txn(success: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
     TxnRequest { success: success.into_iter().collect(), ..TxnRequest::default() }
 }
 
-/// Promise: The same responses as etcd.
 #[test]
 fn results_above_3_mib_are_the_same_as_from_etcd() -> Result<()> {
     kvstore_testkit::require_etcd();

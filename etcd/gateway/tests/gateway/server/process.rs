@@ -26,7 +26,6 @@ fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
 }
 
-/// Promise: No caller harms the others.
 #[test]
 fn calls_that_hold_the_memory_budget_are_ended_and_others_are_not() -> Result<()> {
     // The holders must fill it before their calls time out, even on a busy machine.
@@ -69,7 +68,6 @@ fn calls_that_hold_the_memory_budget_are_ended_and_others_are_not() -> Result<()
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 4 << 10)
 }
 
-/// Promise: No caller harms the others.
 #[test]
 fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
@@ -115,7 +113,6 @@ fn pages_that_many_connections_request_in_one_turn_hold_little_memory() -> Resul
     Ok(())
 }
 
-/// Promise: Large results.
 #[test]
 fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()>
 {
@@ -191,7 +188,6 @@ fn slow_reader_that_makes_all_clients_wait_loses_its_call() -> Result<()> {
     http.await_metric("kv_gateway_evicted_calls_total", |count| count == 1)
 }
 
-/// Promise: No caller harms the others.
 #[test]
 fn unread_watches_beyond_the_budget_end_and_their_connection_keeps_working() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
@@ -209,7 +205,6 @@ fn unread_watches_beyond_the_budget_end_and_their_connection_keeps_working() -> 
     Ok(proxy.run("get a")?)
 }
 
-/// Promise: No caller harms the others.
 #[test]
 fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()> {
     let (cluster, _) = setup::running(1)?;

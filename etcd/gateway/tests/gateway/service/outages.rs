@@ -73,7 +73,6 @@ fn no_call_fails_and_no_write_repeats_when_leaders_are_killed_and_frozen() -> Re
     Ok(())
 }
 
-/// Promise: A cut link to the leader.
 #[test]
 fn no_call_fails_when_only_the_link_to_the_leader_is_cut() -> Result<()> {
     let mesh = Mesh::new(3)?;

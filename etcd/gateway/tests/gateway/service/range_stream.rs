@@ -69,7 +69,6 @@ fn merged_parts_equal_the_range_and_sorts_and_filters_are_rejected() -> Result<(
     Ok(())
 }
 
-/// Promise: Large results.
 #[test]
 fn streamed_list_takes_little_memory_and_survives_the_death_of_the_leader() -> Result<()> {
     const MEBIBYTES: usize = 64;

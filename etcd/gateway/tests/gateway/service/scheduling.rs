@@ -497,7 +497,6 @@ fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
     Ok(())
 }
 
-/// Promise: No caller harms the others.
 #[test]
 fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;

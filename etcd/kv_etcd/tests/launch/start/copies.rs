@@ -6,7 +6,6 @@ use super::*;
 
 const SUSPENDED: &str = "checks its log against the others";
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn newest_of_the_restored_volumes_leads() -> Result<()> {
     let mut members = running(3)?;
@@ -33,7 +32,6 @@ fn newest_of_the_restored_volumes_leads() -> Result<()> {
     Ok(())
 }
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn data_that_was_set_aside_does_not_vote_after_it_is_put_back() -> Result<()> {
     let mut members = running(3)?;
@@ -153,7 +151,6 @@ fn copy_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
     Ok(())
 }
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()> {
     let mut members = running(3)?;

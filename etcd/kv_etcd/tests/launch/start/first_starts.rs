@@ -113,6 +113,7 @@ fn wiped_member_is_rejected_until_it_is_added_again() -> Result<()> {
     all_have(&members, "key", "kept")
 }
 
+/// Promise: A single history.
 #[test]
 fn wiped_or_restored_first_member_forms_no_second_cluster() -> Result<()> {
     for case in ["wiped", "restored"] {

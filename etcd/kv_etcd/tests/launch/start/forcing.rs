@@ -42,7 +42,6 @@ fn force_new_cluster_acts_only_once() -> Result<()> {
     all_have(&members[..1], "key", "kept")
 }
 
-/// Promise: A cluster is forced only once.
 #[test]
 fn rejected_flag_never_acts_although_the_others_are_down_at_a_later_start() -> Result<()> {
     for (running_others, reason) in [(2, "still has a quorum"), (1, "has a newer log")] {
@@ -67,7 +66,6 @@ fn rejected_flag_never_acts_although_the_others_are_down_at_a_later_start() -> R
     Ok(())
 }
 
-/// Promise: A node stops only on proof.
 #[test]
 fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
     for old_start_first in [false, true] {
@@ -94,7 +92,6 @@ fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
     Ok(())
 }
 
-/// Promise: A node stops only on proof.
 #[test]
 fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result<()> {
     let mut members = running(3)?;

@@ -47,7 +47,6 @@ fn kill_at_each_step(members: &mut [Member]) -> Result<()> {
     Ok(())
 }
 
-/// Promise: A conversion loses nothing.
 #[test]
 fn import_survives_a_kill_at_each_step() -> Result<()> {
     let mut members = running(3)?;

@@ -144,6 +144,7 @@ fn run(scenario: Scenario) -> (Option<Result<(), Status>>, Store) {
     (None, store)
 }
 
+/// Promise: Locks through the gateway.
 #[test]
 fn waiter_notices_a_deletion_at_any_step() {
     let steps = || (0..STEPS).map(Some).chain([None]);

@@ -199,6 +199,7 @@ fn empty_store_takes_its_place_unless_it_has_been_seen_with_a_log() {
     assert_eq!(decision(&empty, &[&leading(&having_seen(&m1, 3))]), "fail");
 }
 
+/// Promise: A single history.
 #[test]
 fn empty_member_forms_a_cluster_only_if_no_earlier_one_has_dialled_it() {
     let mut empty = local(&Report { configuration: None, ..alone() });
@@ -212,6 +213,7 @@ fn empty_member_forms_a_cluster_only_if_no_earlier_one_has_dialled_it() {
     assert_eq!(decision(&Local { waited: Duration::ZERO, ..empty }, &[]), "wait");
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn discarded_members_yield_even_if_they_serve_and_a_copy_only_exits() {
     let [_, m2, m3] = three([5; 3]);
@@ -231,6 +233,7 @@ fn only_links_to_voters_count_towards_a_majority() {
     assert!(has_majority(4, &[1, 2]) && !has_majority(4, &[1]));
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn claim_to_be_forced_needs_the_key_and_the_address_of_one_member() {
     let [m1, m2, _] = three([5; 3]);
@@ -242,6 +245,7 @@ fn claim_to_be_forced_needs_the_key_and_the_address_of_one_member() {
     }
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn cluster_that_was_forced_elsewhere_ignores_an_old_backup_at_the_first_site() {
     let second_site = [MemberRecord { address: address(4), ..voter(1) }, voter(5), voter(6)];
@@ -269,6 +273,7 @@ fn single_members_that_swap_their_addresses_keep_serving() {
     assert_eq!(decisions(&[&moved, &other]), "run run");
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn member_that_arrives_after_an_unnoticed_rollback_yields_to_the_leader() {
     let [m1, m2, m3] = three([6, 6, 9]);
@@ -277,6 +282,7 @@ fn member_that_arrives_after_an_unnoticed_rollback_yields_to_the_leader() {
     assert_eq!(decisions(&[&m1, &m2, &late]), "suspend suspend run");
 }
 
+/// Promise: A cluster is forced only once.
 #[test]
 fn flag_is_rejected_by_a_quorum_a_newer_log_or_another_flag() {
     let [m1, m2, m3] = three([6, 5, 5]);
@@ -297,6 +303,7 @@ fn flag_waits_for_a_loading_member_and_is_rejected_if_one_cannot_be_asked() {
     assert_eq!(name(decide(&ours, &survey)), "reject");
 }
 
+/// Promise: A cluster is forced only once.
 #[test]
 fn member_with_a_used_flag_runs_only_at_its_recorded_address() {
     let [m1, ..] = three([5; 3]);
@@ -305,6 +312,7 @@ fn member_with_a_used_flag_runs_only_at_its_recorded_address() {
     assert_eq!(decision(&with_flag(&Report { address: address(4), ..m1 }), &[]), "fail");
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn rolled_back_disk_becomes_a_copy_that_the_leader_renews() {
     let [m1, m2, m3] = three([4, 9, 9]);
@@ -331,6 +339,7 @@ fn volumes_that_start_together_elect_no_leader_before_the_newest_has_loaded() {
     assert_eq!(beside_loading(3, &Local { waited: LOADING_WAIT, ..local(&m1) }, &m2), "run");
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn copy_sets_its_data_aside_only_once_a_majority_has_its_renewal() {
     let [m1, m2, m3] = three([5; 3]);
@@ -366,6 +375,7 @@ fn voters_resume_if_only_a_copy_has_the_promotion_that_they_need() {
     assert_eq!(decisions(&[&m1, &renewing_m1(&m2), &copy]), "suspend suspend wait");
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn copies_resume_from_the_highest_term_and_index_once_all_voters_respond() {
     let [m1, m2, m3] = three([8, 9, 3]).map(|report| copied(&report));
