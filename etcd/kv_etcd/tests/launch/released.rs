@@ -6,7 +6,6 @@ use kvstore_testkit::released::{check_transcript, for_each_release, unpack};
 
 use crate::harness::Member;
 
-/// Promise: Rolling upgrades.
 #[test]
 fn data_directory_keeps_its_keys_leases_users_history_and_sessions() -> Result<()> {
     for_each_release("kv_etcd", |folder| {

@@ -450,7 +450,6 @@ fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
     assert_eq!(world.response(leader as u64).unwrap().1.body, renewed(500));
 }
 
-/// Promise: Leases.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
