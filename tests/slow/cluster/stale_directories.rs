@@ -283,7 +283,6 @@ fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<
     Ok(())
 }
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn node_that_returns_after_a_rollback_exits_and_its_writes_can_be_restored() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

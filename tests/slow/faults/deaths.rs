@@ -75,7 +75,6 @@ fn leader_terminated_repeatedly_drains_and_exits_cleanly() -> Result<()> {
     })
 }
 
-/// Promise: A single history.
 #[test]
 fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
     ScenarioConfig { nodes: 5, ..ScenarioConfig::new("rolling-restart") }.play(|scenario| {

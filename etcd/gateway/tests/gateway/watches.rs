@@ -368,7 +368,6 @@ fn read_revision(stream: &mut WatchStream, fragment: bool) -> Result<Vec<Event>>
     Ok(events)
 }
 
-/// Promise: Large results.
 #[test]
 fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -> Result<()> {
     // With fewer, a second copy would fit in the margin that the check allows for buffers.

@@ -97,7 +97,6 @@ fn every_key_format_serves_both_versions_and_no_session_is_resumed() -> Result<(
     ["v1", "ca"].into_iter().try_for_each(|name| files.listener(name, "").map(drop))
 }
 
-/// Promise: Certificates of callers.
 #[test]
 fn copied_certificate_is_useless_without_its_key() -> Result<()> {
     let files = Files::new();

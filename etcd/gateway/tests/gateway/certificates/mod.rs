@@ -226,7 +226,6 @@ fn without_a_ca_callers_from_the_network_are_served_only_while_authentication_is
     Ok(())
 }
 
-/// Promise: Certificates of callers.
 #[test]
 fn revocation_in_the_cluster_ends_connections_and_holds_from_a_gateways_first_call() -> Result<()> {
     let files = Files::new();

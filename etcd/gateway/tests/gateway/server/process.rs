@@ -113,6 +113,7 @@ fn pages_that_many_connections_request_in_one_turn_hold_little_memory() -> Resul
     Ok(())
 }
 
+/// Promise: Large results.
 #[test]
 fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()>
 {
