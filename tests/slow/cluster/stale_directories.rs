@@ -78,6 +78,7 @@ fn wait_until_rejected(cluster: &Cluster, gone: usize) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn stale_directory_is_rejected_and_does_not_count_toward_a_majority() -> Result<()> {
     for node in [0, 2] {
@@ -143,6 +144,7 @@ fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
@@ -281,7 +283,6 @@ fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<
     Ok(())
 }
 
-/// Promise: Old copies of a data directory.
 #[test]
 fn node_that_returns_after_a_rollback_exits_and_its_writes_can_be_restored() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

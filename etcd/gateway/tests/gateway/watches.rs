@@ -368,7 +368,6 @@ fn read_revision(stream: &mut WatchStream, fragment: bool) -> Result<Vec<Event>>
     Ok(events)
 }
 
-/// Promise: Large results.
 #[test]
 fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -> Result<()> {
     // With fewer, a second copy would fit in the margin that the check allows for buffers.
@@ -529,8 +528,6 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
 }
 
 /// Casbin's watcher reads the first event of every response, and panics if there is none.
-///
-/// Promise: The same responses as etcd.
 #[test]
 fn idle_watch_of_a_go_client_gets_no_progress_that_it_did_not_ask_for() -> Result<()> {
     let mut store = Store::start(1)?;
