@@ -25,6 +25,11 @@ mod removal;
 mod trust;
 mod verification;
 
+/// Returns a rejection that reports a removal at index 7.
+fn removal_by(sender: Option<PeerHello>) -> Reject {
+    Reject { sender: sender.map(Box::new), ..Reject::of_removal(LogIndex(7), "removed") }
+}
+
 const HEARTBEAT: Duration = Duration::from_millis(30);
 
 impl Peers {

@@ -2,11 +2,6 @@
 
 use super::*;
 
-/// Returns a rejection that reports a removal at index 7.
-fn removal_by(sender: Option<PeerHello>) -> Reject {
-    Reject { sender: sender.map(Box::new), ..Reject::of_removal(LogIndex(7), "removed") }
-}
-
 #[test]
 fn removal_counts_only_from_a_current_member_at_its_address() {
     let mut peers = bootstrapped(1);
