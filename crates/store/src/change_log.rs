@@ -81,7 +81,7 @@ impl StateMachine {
         work_bytes: &mut u64,
     ) -> StoreResult<PastPage> {
         check_not_empty(keys)?;
-        let oldest = self.kept().map(History::oldest).fold(self.oldest_revision(), Revision::min);
+        let oldest = self.oldest_past();
         if revision > self.revision() {
             return Err(StoreError::FutureRevision { current: self.revision() });
         }
@@ -89,6 +89,11 @@ impl StateMachine {
             return Err(StoreError::Compacted { oldest });
         }
         Ok(self.readable().past_page(keys, revision, work_bytes))
+    }
+
+    /// Returns the oldest revision that [`StateMachine::past_page`] can read.
+    pub fn oldest_past(&self) -> Revision {
+        self.kept().map(History::oldest).fold(self.oldest_revision(), Revision::min)
     }
 
     /// Returns the archive, if there is one, and then the history.

@@ -189,11 +189,18 @@ impl Replica {
         (keys, revision, continues): (&KeyRange, Revision, bool),
         work_bytes: &mut u64,
     ) -> StoreResult<ResponseBody> {
-        if continues {
-            self.check_still_visible(now, author, revision)?;
+        let visible = if continues {
+            self.check_still_visible(now, author, revision)
         } else {
-            self.state.check_visible(author, revision)?;
-        }
+            self.state.check_visible(author, revision)
+        };
+        visible.map_err(|error| match error {
+            // That error overlooks the archive.
+            StoreError::Compacted { .. } => StoreError::Compacted {
+                oldest: self.state.oldest_past().max(self.state.hidden_before(author)),
+            },
+            other => other,
+        })?;
         let page = self.state.past_page(keys, revision, continues, work_bytes)?;
         if page.next.is_some() {
             self.retention.hold_for_page(now, revision);

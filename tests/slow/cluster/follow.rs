@@ -40,16 +40,21 @@ fn follow_skips_a_repeated_input_and_an_empty_one_unless_registrations_have_ende
     let client = cluster.client()?;
     let mut follow = follow(&cluster, &["--interval=1ms"], PRINT)?;
     follow.expect_on_stderr("no key starts with app/ at revision 1")?;
+    let lease = client.grant_lease(100 * TIMEOUT)?.value;
+    client.put_with_lease("app/web", "1", lease)?;
+    follow.expect("{app/web:1}")?;
+    client.delete("app/web")?;
+    follow.expect("{}")?;
     client.put("app/a", "1")?;
     follow.expect("{app/a:1}")?;
     client.put("app/a", "1")?;
     client.delete("app/a")?;
-    follow.expect_on_stderr("no key starts with app/ at revision 4")?;
-    let lease = client.grant_lease(100 * TIMEOUT)?.value;
-    client.put_with_lease("app/web", "1", lease)?;
-    follow.expect("{app/web:1}")?;
+    follow.expect_on_stderr("no key starts with app/ at revision 6")?;
+    client.put_with_lease("app/lock", "", lease)?;
+    follow.expect_on_stderr("no key without a lease starts with app/ at revision 7")?;
     client.revoke_lease(lease)?;
-    follow.expect("{}")
+    client.put("app/a", "2")?;
+    follow.expect("{app/a:2}")
 }
 
 #[test]

@@ -38,25 +38,28 @@ impl Runner<'_> {
         let mut watchdog = IdleWatchdog::start(None);
         let mirror = self.client.mirror(&prefix)?;
         let (mut contact, mut pause) = (Contact::default(), FIRST_RETRY_PAUSE);
-        let (mut installed, mut may_be_empty) = (None::<MirrorSnapshot>, false);
+        let (mut installed, mut had_permanent_key) = (None::<MirrorSnapshot>, None);
         let mut next_start = None::<Instant>;
         loop {
             thread::sleep(
                 next_start.map_or_default(|at| at.saturating_duration_since(Instant::now())),
             );
             let seen = mirror.snapshot()?;
-            let (is_empty, mut retry_at) = (seen.pairs().len() == 0, None);
-            if !is_empty {
-                may_be_empty = seen.pairs().all(|pair| pair.lease != LeaseId::NONE);
-            }
-            if is_empty && !may_be_empty && !arguments.allow_empty {
+            let mut retry_at = None;
+            // A lock under the prefix must not hide that all settings are gone.
+            let has_permanent_key = seen.pairs().any(|pair| pair.lease == LeaseId::NONE);
+            let is_empty =
+                had_permanent_key.map_or(seen.pairs().len() == 0, |had| had && !has_permanent_key);
+            if is_empty && !arguments.allow_empty {
                 print_error(format_args!(
-                    "kv_client: no key starts with {} at revision {}, so the command was not run; \
+                    "kv_client: no key {}starts with {} at revision {}, so the command was not run; \
                      add --allow-empty to run it anyway",
+                    if seen.pairs().len() == 0 { "" } else { "without a lease " },
                     shell_word(&prefix),
                     seen.revision()
                 ));
             } else if !installed.as_ref().is_some_and(|last| is_same_input(last, &seen)) {
+                had_permanent_key = Some(has_permanent_key);
                 // The run at the start does not delay the first change.
                 let interval = next_start.map_or_default(|_| arguments.interval);
                 next_start = Some(Instant::now() + interval);

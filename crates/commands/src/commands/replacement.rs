@@ -72,8 +72,13 @@ impl Runner<'_> {
         }
         let whole = |key: Bytes| if added.is_empty() { key } else { [added, &key].concat().into() };
         let pairs = pairs.into_iter().map(|(key, value)| (whole(key), value));
-        let plan = self.client.plan_import(&prefix, pairs, arguments.prune)?;
-        self.replace(&plan, &arguments.apply, file.is_none(), None)
+        let mut plan = self.client.plan_import(&prefix, pairs, arguments.prune);
+        if let Err(Error::Rejected { message, .. }) = &mut plan
+            && message.ends_with("start with the prefix")
+        {
+            *message += ", or add --relative";
+        }
+        self.replace(&plan?, &arguments.apply, file.is_none(), None)
     }
 
     pub(super) fn revert(&mut self, arguments: &RevertArguments) -> Result<u8, Failure> {
@@ -113,9 +118,18 @@ impl Runner<'_> {
                 plan = Ok(rest);
             }
             // This error names the first revision whose changes are kept, which may not exist yet.
-            (Err(Error::Store(StoreError::Compacted { oldest })), Some(revision)) => {
-                let oldest = self.client.history()?.value.oldest.min(*oldest);
+            (Err(Error::Store(StoreError::Compacted { .. })), Some(revision)) => {
+                let oldest =
+                    match self.client.past_page(KeyRange::prefix(prefix), Revision::FIRST, None) {
+                        Err(Error::Store(StoreError::Compacted { oldest })) => oldest,
+                        page => page.map(|_| Revision::FIRST)?,
+                    };
                 return Err(Failure::BeyondHistory { revision: Revision(revision), oldest });
+            }
+            (Err(Error::Rejected { reason: Rejection::Denied, message, .. }), _)
+                if prefix.is_empty() =>
+            {
+                *message += ". With --prefix, a revert needs only the keys under that prefix";
             }
             (Err(Error::Rejected { reason: Rejection::Mismatch, message, .. }), Some(revision))
                 if message.contains("revert its prefix") =>

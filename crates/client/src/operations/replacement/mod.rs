@@ -320,7 +320,7 @@ impl Folder {
         let Some(neighbour) = self.neighbour.as_ref().filter(|_| self.exists) else {
             return Ok(());
         };
-        let name = self.name.escape_ascii();
+        let name = String::from_utf8_lossy(&self.name).escape_debug().to_string();
         Err(Rejection::Invalid.error(format!(
             "the prefix covers the folder \"{name}\", and also {}: give \"{name}\"",
             shown(neighbour)
@@ -373,8 +373,8 @@ impl Replacement {
         let change = KeyChange { key: copy(key), old, new, mod_revision, basis: None };
         if change.payload_bytes() > MAX_REQUEST_BYTES {
             return Err(Rejection::TooLarge.error(format!(
-                "{} and its value exceed the {MAX_REQUEST_BYTES} bytes of a transaction: write that \
-                 key by itself",
+                "{} and its value exceed the {MAX_REQUEST_BYTES} bytes of a transaction: store a \
+                 smaller value, or leave that key out",
                 shown(key)
             )));
         }
