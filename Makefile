@@ -82,4 +82,4 @@ clean: ## Deletes all builds.
 help: ## Lists these targets.
 	@awk -F ':.*## ' '/^[a-z-]+:/ { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-include etcd/targets.mk
+include deploy/targets.mk etcd/targets.mk

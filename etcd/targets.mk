@@ -1,7 +1,7 @@
 # The targets that need etcd's front. The Makefile includes them, so run them from the root of the
 # repository.
 
-.PHONY: all shipped deb dist careless compare compare-python capacity conversion slow churn loads conformance machines
+.PHONY: all shipped careless compare compare-python capacity conversion slow churn loads conformance
 
 # How many plans `make careless` runs.
 SEEDS ?= 300
@@ -21,16 +21,6 @@ all: ## Builds all four programs in build/.
 # comparisons with etcd.
 shipped: ## Builds all four programs with link-time optimisation.
 	cargo build --profile dist --workspace $(ALL_PROGRAMS:%=--bin %)
-
-# Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See etcd/docs/debian.md.
-deb: shipped ## Builds the Debian package.
-	mkdir -p build
-	install $(ALL_PROGRAMS:%=$(TARGET)/dist/%) build/
-	etcd/deploy/debian/build build build
-
-# See "Make a release" in CONTRIBUTING.md.
-dist: deb ## Builds the files of a release in build/dist.
-	etcd/deploy/dist
 
 # Plays a careless operator on kv_etcd, with fresh seeds, and downloads etcd for it. SIM_FROM
 # selects the first seed, STEPS replaces the generated steps, and PROGRAM tests another binary. See
@@ -92,9 +82,3 @@ conformance: $(if $(BINARIES),,all) ## Runs the test suites of etcd, Kubernetes 
 	$(if $(ETCD_3_6),etcd/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
 	etcd/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
-
-# Builds the package and the image, boots machines with systemd and kubelets, and runs the guides'
-# commands on them. Needs root. `make machines NAME=debian` runs one part, and
-# `make machines OPTIONS=--help` lists the others.
-machines: $(if $(BINARIES),,all) ## Runs the guides' commands on booted machines.
-	etcd/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)

@@ -25,7 +25,7 @@ LEASE_HOLDERS = ["kube-controller-manager", "kube-scheduler"]
 
 def commands(heading, language="sh"):
     """Returns the code blocks in a section of the guide."""
-    return blocks("kubeadm.md", heading, language)
+    return blocks("etcd/docs/kubeadm.md", heading, language)
 
 
 def deploy(name, machines):

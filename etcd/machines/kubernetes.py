@@ -92,10 +92,10 @@ def image_names():
 def _import_our_image(machine, name):
     """Creates the image `name` as the Dockerfile's last stage does."""
     root = machine.lab.directory / "image-root"
-    assemble = [ROOT / "etcd/deploy/container/assemble-root", machine.lab.build, fetched("etcd") / "bin", root]
+    assemble = [ROOT / "deploy/container/assemble-root", machine.lab.build, fetched("etcd") / "bin", root]
     shell(shlex.join(map(str, assemble)))
     machine.copy_in(root)
-    text = (ROOT / "etcd/deploy/container/Dockerfile").read_text().split("\nFROM scratch\n")[1]
+    text = (ROOT / "deploy/container/Dockerfile").read_text().split("\nFROM scratch\n")[1]
     fields = {"WORKDIR": "WorkingDir", "CMD": "Cmd"}
     config = {
         fields[instruction]: json.loads(value) if value.startswith("[") else value

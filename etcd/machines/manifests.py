@@ -29,7 +29,7 @@ BREAK_THE_TEMPLATE = "kubectl set env statefulset/kv ETCD_ELECTION_TIMEOUT=soon"
 
 def blocks(heading):
     """Returns the shell blocks in a section of the guide."""
-    return guide.blocks("kubernetes.md", heading)
+    return guide.blocks("etcd/docs/kubernetes.md", heading)
 
 
 class Operator:

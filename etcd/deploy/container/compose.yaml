@@ -46,7 +46,7 @@ x-root-environment: &root-environment
 services:
   m1:
     <<: *server
-    build: { context: ../../.., dockerfile: etcd/deploy/container/Dockerfile }
+    build: { context: ../../.., dockerfile: deploy/container/Dockerfile }
     environment:
       <<: *member-environment
       ETCD_NAME: m1
@@ -95,7 +95,7 @@ services:
     <<: *common
     profiles: [tools]
     image: kvstore-certs
-    build: { context: ../../.., dockerfile: etcd/deploy/container/Dockerfile, target: certs }
+    build: { context: ../../.., dockerfile: deploy/container/Dockerfile, target: certs }
     network_mode: none
     # Only this service mounts the volume with the CA's key. It copies the files of `member` and `root` to a volume
     # each, and renames them into place so that a running server never reads part of a file.

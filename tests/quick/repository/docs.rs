@@ -123,7 +123,9 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
 #[test]
 fn pages_and_headings_that_other_files_name_exist() {
     let mut paths = Vec::new();
-    for directory in ["src", "crates", "course", "etcd", "benches", "examples", "docs/monitoring"] {
+    for directory in
+        ["src", "crates", "course", "deploy", "etcd", "benches", "examples", "docs/monitoring"]
+    {
         files_below(&root().join(directory), "", &mut paths);
     }
     let mut missing = Vec::new();

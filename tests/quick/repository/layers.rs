@@ -51,12 +51,20 @@ const CRATES: &[(&str, &str)] = &[
     ("course-store", ""),
     ("testkit", "core protocol tls net storage client local-cluster linearizability"),
     ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd-api"),
+    ("deploy-tests", "client testkit"),
     ("same-features", ""),
 ];
 
 /// The crates that every crate may have as a dev-dependency.
-const TEST_HELPERS: &[&str] =
-    &["testkit", "etcd-testkit", "local-cluster", "test-cluster", "node", "same-features"];
+const TEST_HELPERS: &[&str] = &[
+    "testkit",
+    "etcd-testkit",
+    "deploy-tests",
+    "local-cluster",
+    "test-cluster",
+    "node",
+    "same-features",
+];
 
 /// The packages that [`CRATES`] does not restrict: the node, and those that only test or measure.
 const UNRESTRICTED: &[&str] = &[
