@@ -8,7 +8,7 @@ import json
 import re
 
 from guide import adapted, blocks
-from lab import ROOT, fetched, shell, step
+from lab import ROOT, fetched, shell, step, wait_until
 from service import commands
 
 BUILD_TIMEOUT_SECONDS = 3600
@@ -109,4 +109,82 @@ def docker(lab):
     run_kvstore(machine)
 
 
-PARTS = [docker]
+def operate(machine, script):
+    """Runs `script` in the directory of the Compose file."""
+    return machine.run(f"cd checkout/deploy/container\n{script}", BUILD_TIMEOUT_SECONDS)
+
+
+def call_as_app(machine, arguments, nodes=(1, 2, 3)):
+    """Runs `kv_client` outside the containers, with the application's certificate, and returns its `CompletedProcess`."""
+    endpoints = ",".join(f"127.0.0.1:900{node}" for node in nodes)
+    login = "--cacert ca.crt --cert app.crt --key app.key --timeout-ms 60000"
+    return machine.attempt(f"cd checkout/deploy/container; /root/kv_client --endpoints {endpoints} {login} {arguments}")
+
+
+def check_cluster(machine, greeting):
+    """Checks that three nodes vote and serve the greeting, and that the application has no further permissions."""
+    members = json.loads(operate(machine, "docker compose run --rm -T client --json member list"))["members"]
+    assert [member["role"] for member in members] == ["voter"] * 3, members
+    for node in 1, 2, 3:
+        assert call_as_app(machine, "get app/greeting", [node]).stdout == f"{greeting}\n"
+    assert json.loads(call_as_app(machine, "--json put other value").stdout).get("error") == "forbidden"
+
+
+def lose_volumes(machine, nodes):
+    """Starts all containers after `nodes` have lost their volumes, and checks that those nodes form no cluster."""
+    step(f"losing the volumes of the nodes {nodes}")
+    volumes = " ".join(f"kvstore-nodes_data-{node}" for node in nodes)
+    operate(machine, f"docker compose down; docker volume rm {volumes}")
+    assert "has had a cluster" in operate(machine, "! docker compose run --rm -T bootstrap 2>&1")
+    operate(machine, "docker compose up --detach")
+    # A surviving node rejects the empty ones. Without one, only `--join` prevents a new cluster.
+    reason = "was started to join an existing cluster" if len(nodes) == 3 else "belongs to another data directory"
+    for node in nodes:
+        wait_until(f"node {node} to wait", lambda: reason in operate(machine, f"docker compose logs node-{node}"))
+        probe = f"! docker compose exec node-{node} kvstore probe 127.0.0.1:2381/readyz 2>&1"
+        assert "not bootstrapped" in operate(machine, probe)
+
+
+def compose(lab):
+    """Takes the Compose file through `down` and `up`, a power failure, and the loss of one, two and all volumes."""
+    start, add_application, back_up, replace, restore = commands("With Compose")
+    machine = boot_engine(lab)
+    machine.copy_in(lab.build / "kv_client")
+    step("starting three nodes")
+    start = adapted(start, "cd deploy/container\n", "")
+    operate(machine, start + add_application)
+    assert call_as_app(machine, "put app/greeting saved").returncode == 0
+    operate(machine, back_up)
+    assert call_as_app(machine, "put app/greeting later").returncode == 0
+
+    step("stopping and starting")
+    operate(machine, "docker compose down; docker compose up --wait")
+    check_cluster(machine, "later")
+    step("cutting the power")
+    machine.power_off()
+    machine.power_on()
+    machine.run("systemctl start docker")
+    wait_until("three healthy nodes", lambda: operate(machine, "docker compose ps").count("(healthy)") == 3)
+    check_cluster(machine, "later")
+
+    step("losing the volumes with the keys of the nodes and of root")
+    operate(machine, f"docker compose down; docker volume rm kvstore-nodes_{{member,root}}-certs\n{start}")
+    check_cluster(machine, "later")
+
+    lose_volumes(machine, [3])
+    assert call_as_app(machine, "put app/greeting last").returncode == 0
+    operate(machine, replace)
+    check_cluster(machine, "last")
+
+    lose_volumes(machine, [1, 2])
+    from_survivor = adapted(restore, "- <backup.db", "/var/lib/kvstore/data.old")
+    operate(machine, adapted(adapted(from_survivor, "node-1", "node-3"), "in 2 3", "in 1 2"))
+    check_cluster(machine, "last")
+
+    lose_volumes(machine, [1, 2, 3])
+    operate(machine, restore)
+    check_cluster(machine, "saved")
+    assert operate(machine, "docker compose --profile tools down --volumes; docker volume ls --quiet") == ""
+
+
+PARTS = [docker, compose]

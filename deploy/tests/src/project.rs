@@ -21,15 +21,23 @@ use crate::sandbox::{
 };
 
 /// The settings of a service that `Project` applies.
-const APPLIED: [&str; 7] =
-    ["command", "entrypoint", "environment", "healthcheck", "ports", "profiles", "volumes"];
+const APPLIED: [&str; 8] = [
+    "command",
+    "entrypoint",
+    "environment",
+    "extra_hosts",
+    "healthcheck",
+    "ports",
+    "profiles",
+    "volumes",
+];
 /// The settings that have no effect in the sandbox.
 const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "restart"];
 
 /// The user and group of every service.
 const USER: u32 = 65532;
-/// The service whose image is based on Debian. This machine's `/bin` and `/lib` stand in for that.
-const DEBIAN_SERVICE: &str = "certs";
+/// The image that is based on Debian. This machine's `/bin` and `/lib` stand in for that.
+const DEBIAN_IMAGE: &str = "kvstore-certs";
 /// Makes bash pass each command of a guide to [`Project::execute`], as a line with the path of its
 /// stdin and its words. After the response, which is an empty line, bash takes the command's stdout
 /// from the file `output`.
@@ -48,6 +56,14 @@ pub fn require_tools() {
     sandbox::require();
     require_program("docker-compose");
     require_etcd();
+}
+
+/// Returns whether the Dockerfile creates the directory `path` for [`USER`] in [`DEBIAN_IMAGE`].
+fn debian_image_has_directory(path: &str) -> Result<bool> {
+    let dockerfile = fs::read_to_string(repository_path("deploy/container/Dockerfile"))?;
+    let command = format!("RUN install -d -o {USER} ");
+    let mut lines = dockerfile.lines().filter(|line| line.starts_with(command.as_str()));
+    Ok(lines.any(|line| line.split(' ').any(|word| word == path)))
 }
 
 /// A service's container with its network endpoint.
@@ -88,7 +104,7 @@ impl Project {
         });
         for (name, service) in entries(&config["services"]) {
             required["image"] =
-                json!(if name == DEBIAN_SERVICE { "kvstore-certs" } else { "kvstore" });
+                json!(if service["build"]["target"] == "certs" { DEBIAN_IMAGE } else { "kvstore" });
             for (key, value) in entries(&required) {
                 ensure!(service[key] == *value, "{name} must have `{key}: {value}`");
             }
@@ -179,6 +195,9 @@ impl Project {
                     instance.is_outdated = true;
                 }
             }
+            ["docker", "compose", "up", "--detach"] => {
+                self.servers().iter().try_for_each(|service| self.update(service))?
+            }
             ["docker", "compose", "up", "--wait"] => self.up(&self.servers())?,
             ["docker", "compose", "up", "--wait", service] => self.up(&[service.to_owned()])?,
             ["docker", "compose", "down"] => {
@@ -215,7 +234,7 @@ impl Project {
         // Compose prints a literal dollar sign as `$$`.
         let entrypoint = words("entrypoint").into_iter().map(|word| word.replace("$$", "$"));
         let mut mounts: Vec<_> = volumes.map(|volume| self.mount(volume)).collect::<Result<_>>()?;
-        if service == DEBIAN_SERVICE {
+        if settings["image"] == DEBIAN_IMAGE {
             mounts.extend(["/bin", "/lib"].map(|path| Mount::read_only(path, path)));
         }
         Ok(ContainerSpec {
@@ -225,6 +244,19 @@ impl Project {
                 .unwrap_or_default(),
             mounts,
         })
+    }
+
+    /// Returns the sorted names of the private keys in the volumes of a service.
+    pub fn keys_of(&self, service: &str) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for mount in self.spec(service, &[])?.mounts {
+            for entry in fs::read_dir(&mount.source)? {
+                names.push(entry?.file_name().to_string_lossy().into_owned());
+            }
+        }
+        names.retain(|name| name.ends_with(".key"));
+        names.sort();
+        Ok(names)
     }
 
     /// Starts a container that has no DNS name, as `docker compose run` does.
@@ -278,6 +310,8 @@ impl Project {
             {
                 chown(&source, Some(template.uid()), Some(template.gid()))?;
                 fs::set_permissions(&source, template.permissions())?;
+            } else if debian_image_has_directory(target)? {
+                chown(&source, Some(USER), Some(USER))?;
             }
         }
         Ok(Mount { source, target: target.to_owned(), read_only: volume["read_only"] == true })
@@ -291,6 +325,10 @@ impl Project {
             _ => {}
         }
         let host = self.network.add_host(service)?;
+        for entry in list(&self.config["services"][service]["extra_hosts"]) {
+            let (name, address) = text(entry).split_once(['=', ':']).context("no address")?;
+            host.add_name(name, address)?;
+        }
         let mut container = host.start(&self.image, &spec, Some(stdin), Some(stdout))?;
         let code = container.wait()?;
         ensure!(code == 0, "{service} exited with code {code}: {}", container.log());

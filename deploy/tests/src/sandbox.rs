@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Lines};
+use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -328,6 +328,13 @@ impl Host {
     /// Returns the host's address.
     pub fn address(&self) -> Ipv4Addr {
         self.address
+    }
+
+    /// Adds a line to the host's `/etc/hosts`.
+    pub fn add_name(&self, name: &str, address: &str) -> Result<()> {
+        let mut file =
+            File::options().append(true).open(self.namespaces.etc.path().join("hosts"))?;
+        Ok(writeln!(file, "{address} {name}")?)
     }
 
     /// Like [`Network::command`], but runs the program on this host.

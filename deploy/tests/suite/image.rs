@@ -1,19 +1,25 @@
 //! Tests the image and its Dockerfile.
 
 use std::fs;
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_deploy_tests::guide::ETCDCTL_TIMEOUTS;
+use kvstore_deploy_tests::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use kvstore_deploy_tests::json::text;
-use kvstore_deploy_tests::project::require_tools;
+use kvstore_deploy_tests::project::{Project, require_tools};
 use kvstore_deploy_tests::sandbox::{
     ContainerSpec, Image, Mount, Network, output_of, repository_path,
 };
 use kvstore_testkit::setup::eventually;
+use rustix::process::Signal;
 use serde_json::{Value, from_value};
 use tempfile::TempDir;
+
+use crate::compose::{FOLDER, started};
 
 const ETCD_GUIDE: &str = include_str!("../../../etcd/docs/container.md");
 
@@ -61,6 +67,79 @@ fn etcd_image_runs_the_guides_service_and_its_default_command() -> Result<()> {
     run(&ContainerSpec { mounts, ..ContainerSpec::default() }, &["put", "colour", "green"])?;
     ensure!(directory.path().join("default.etcd/member/kvstore").is_dir());
     Ok(())
+}
+
+/// A node that waits indefinitely, because no host has its address.
+const WAITING_NODE: &str = "kvstore --id 1 --port 9001 --host 192.0.2.1 --insecure";
+
+/// Returns `spec` with the command `line`.
+fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
+    ContainerSpec { command: line.split(' ').map(str::to_owned).collect(), ..spec }
+}
+
+/// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout
+/// is full, so a program that writes to it cannot finish first.
+fn check_terminated_by_signals(
+    project: &mut Project,
+    spec: &ContainerSpec,
+    log: &str,
+) -> Result<()> {
+    let (mut stdout, _reader) = UnixStream::pair()?;
+    stdout.set_nonblocking(true)?;
+    while stdout.write(&[0; 4096]).is_ok() {}
+    stdout.set_nonblocking(false)?;
+    for signal in [Signal::TERM, Signal::INT] {
+        let stdout = OwnedFd::from(stdout.try_clone()?).into();
+        let mut instance = project.start_with_stdout("waiting", spec, Some(stdout))?;
+        instance.container.wait_for_log(log)?;
+        // Repeat the signal, because the kernel discards one that arrives before `main` runs.
+        let code = eventually("an exit after the signal", || {
+            instance.container.signal(signal);
+            instance.container.exit_code()
+        })?;
+        ensure!(code == 128 + signal.as_raw(), "{:?} exited with code {code}", spec.command);
+    }
+    Ok(())
+}
+
+#[test]
+fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()> {
+    require_tools();
+    let mut project = Project::new(FOLDER)?;
+    check_terminated_by_signals(
+        &mut project,
+        &with_command(ContainerSpec::default(), WAITING_NODE),
+        "waiting:",
+    )?;
+
+    // Opening this FIFO blocks, because it has no writer.
+    output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
+    let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
+    let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
+    for command in ["kv_gateway --port 9001 --cacert /fifo", "etcd --config-file /fifo"] {
+        check_terminated_by_signals(&mut project, &with_command(spec.clone(), command), "")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
+    require_tools();
+    let mut project = started()?;
+    let spec = project.spec("client", &[])?;
+    let command =
+        |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
+    check_terminated_by_signals(&mut project, &command("watch app/greeting"), "")?;
+
+    let mut holder =
+        project.start("client", &command(&format!("lock job --ttl 1h -- {WAITING_NODE}")))?;
+    holder.container.wait_for_log("waiting:")?;
+    ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
+    let mut next = project.start("client", &command("lock job --no-wait -- kvstore --version"))?;
+    ensure!(next.container.wait()? == 0, "the lock is still held");
+
+    // A backup has installed its own handlers by the time it reports progress.
+    check_terminated_by_signals(&mut project, &command("backup -"), " MiB")
 }
 
 #[test]

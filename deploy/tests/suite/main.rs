@@ -4,6 +4,7 @@
 //! These tests run all four programs, which are in other packages.
 //! `tests/run -E 'binary(deploy)'` builds them, and runs only this suite.
 
+mod compose;
 mod debian;
 mod image;
 mod monitoring;

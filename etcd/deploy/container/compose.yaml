@@ -92,29 +92,7 @@ services:
 
   # `docker compose run --rm certs NAME [HOST...]` writes a certificate. The profile keeps `up` from starting it.
   certs:
-    <<: *common
-    profiles: [tools]
-    image: kvstore-certs
-    build: { context: ../../.., dockerfile: deploy/container/Dockerfile, target: certs }
-    network_mode: none
-    # Only this service mounts the volume with the CA's key. It copies the files of `member` and `root` to a volume
-    # each, and renames them into place so that a running server never reads part of a file.
-    entrypoint:
-      - sh
-      - -ec
-      - |
-        cd /var/lib/kvstore
-        kvstore certs . "$$@"
-        for name in member root; do
-          [ -e $$name.key ] || continue
-          for file in ca.crt $$name.key $$name.crt; do
-            cp -p $$file /etc/kvstore/$$name/part
-            sync /etc/kvstore/$$name/part
-            mv /etc/kvstore/$$name/part /etc/kvstore/$$name/$$file
-          done
-        done
-      - certs
-    volumes: ["certs:/var/lib/kvstore", "member-certs:/etc/kvstore/member", "root-certs:/etc/kvstore/root"]
+    extends: { file: ../../../deploy/container/compose.yaml, service: certs }
 
   # `docker compose run --rm client COMMAND` runs etcdctl or kv_client as the user root.
   client:

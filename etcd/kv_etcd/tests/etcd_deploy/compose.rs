@@ -1,10 +1,7 @@
 //! Tests `compose.yaml` by running the commands of `etcd/docs/container.md` in the sandbox.
 
 use std::fs;
-use std::io::Write;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::chown;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{self, TryRecvError};
@@ -13,7 +10,7 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use kvstore_deploy_tests::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, blocks};
 use kvstore_deploy_tests::project::{Project, require_tools};
-use kvstore_deploy_tests::sandbox::{ContainerSpec, Mount, output_of};
+use kvstore_deploy_tests::sandbox::output_of;
 use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -100,19 +97,6 @@ fn clients_need_a_certificate_and_a_renewal_reaches_the_running_containers() -> 
     check_whole(&mut project)
 }
 
-/// Returns the sorted names of the private keys in the volumes of a service.
-fn keys_of(project: &Project, service: &str) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    for mount in project.spec(service, &[])?.mounts {
-        for entry in fs::read_dir(&mount.source)? {
-            names.push(entry?.file_name().to_string_lossy().into_owned());
-        }
-    }
-    names.retain(|name| name.ends_with(".key"));
-    names.sort();
-    Ok(names)
-}
-
 #[test]
 fn each_service_sees_only_the_keys_that_it_needs() -> Result<()> {
     require_tools();
@@ -120,10 +104,10 @@ fn each_service_sees_only_the_keys_that_it_needs() -> Result<()> {
     follow(&mut project, "Renewing certificates")?;
     project.shell("docker compose run --rm certs alice")?;
     for member in MEMBERS {
-        assert_eq!(keys_of(&project, member)?, ["member.key"]);
+        assert_eq!(project.keys_of(member)?, ["member.key"]);
     }
-    assert_eq!(keys_of(&project, "gateway")?, ["member.key", "root.key"]);
-    assert_eq!(keys_of(&project, "client")?, ["root.key"]);
+    assert_eq!(project.keys_of("gateway")?, ["member.key", "root.key"]);
+    assert_eq!(project.keys_of("client")?, ["root.key"]);
     Ok(())
 }
 
@@ -295,77 +279,4 @@ fn missing_certificate_or_unusable_volume_stops_the_start() -> Result<()> {
     old.container.wait_for_log("elected leader")?;
     old.container.stop()?;
     check_failure(&mut project, "m2", "has the files of a kvstore node")
-}
-
-/// A node that waits indefinitely, because no host has its address.
-const WAITING_NODE: &str = "kvstore --id 1 --port 9001 --host 192.0.2.1 --insecure";
-
-/// Returns `spec` with the command `line`.
-fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
-    ContainerSpec { command: line.split(' ').map(str::to_owned).collect(), ..spec }
-}
-
-/// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout
-/// is full, so a program that writes to it cannot finish first.
-fn check_terminated_by_signals(
-    project: &mut Project,
-    spec: &ContainerSpec,
-    log: &str,
-) -> Result<()> {
-    let (mut stdout, _reader) = UnixStream::pair()?;
-    stdout.set_nonblocking(true)?;
-    while stdout.write(&[0; 4096]).is_ok() {}
-    stdout.set_nonblocking(false)?;
-    for signal in [Signal::TERM, Signal::INT] {
-        let stdout = OwnedFd::from(stdout.try_clone()?).into();
-        let mut instance = project.start_with_stdout("waiting", spec, Some(stdout))?;
-        instance.container.wait_for_log(log)?;
-        // Repeat the signal, because the kernel discards one that arrives before `main` runs.
-        let code = eventually("an exit after the signal", || {
-            instance.container.signal(signal);
-            instance.container.exit_code()
-        })?;
-        ensure!(code == 128 + signal.as_raw(), "{:?} exited with code {code}", spec.command);
-    }
-    Ok(())
-}
-
-#[test]
-fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()> {
-    require_tools();
-    let mut project = Project::new(FOLDER)?;
-    check_terminated_by_signals(
-        &mut project,
-        &with_command(ContainerSpec::default(), WAITING_NODE),
-        "waiting:",
-    )?;
-
-    // Opening this FIFO blocks, because it has no writer.
-    output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
-    let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
-    let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
-    for command in ["kv_gateway --port 9001 --cacert /fifo", "etcd --config-file /fifo"] {
-        check_terminated_by_signals(&mut project, &with_command(spec.clone(), command), "")?;
-    }
-    Ok(())
-}
-
-#[test]
-fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
-    require_tools();
-    let mut project = started()?;
-    let spec = project.spec("client", &[])?;
-    let command =
-        |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
-    check_terminated_by_signals(&mut project, &command("watch colour"), "")?;
-
-    let mut holder =
-        project.start("client", &command(&format!("lock job --ttl 1h -- {WAITING_NODE}")))?;
-    holder.container.wait_for_log("waiting:")?;
-    ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
-    let mut next = project.start("client", &command("lock job --no-wait -- kvstore --version"))?;
-    ensure!(next.container.wait()? == 0, "the lock is still held");
-
-    // A backup has installed its own handlers by the time it reports progress.
-    check_terminated_by_signals(&mut project, &command("backup -"), " MiB")
 }
