@@ -251,6 +251,6 @@ fn leader_that_rejects_a_probe_has_caused_no_false_alarm() {
     assert!(!cluster.events.iter().any(|(_, event)| matches!(event, RaftEvent::FalseAlarm { .. })));
 }
 
-fn wait_for(raft: &Raft, leader: Member) -> Option<Duration> {
+fn wait_for(raft: &crate::Raft, leader: crate::Member) -> Option<Duration> {
     raft.liveness.suspicion.wait_for(&raft.core, leader)
 }
