@@ -177,7 +177,7 @@ fn guide_says_what_to_do_in_each_state_of_a_node() {
         let rows = text.lines().skip_while(|line| !line.starts_with(header)).skip(2);
         let cells = rows.map_while(|row| row.split('|').nth(column));
         let states = cells.flat_map(|cell| cell.split(','));
-        states.map(|state| state.trim().to_owned()).collect::<BTreeSet<_>>()
+        states.map(|state| state.trim().replace(" (exits)", "")).collect::<BTreeSet<_>>()
     };
     let mut states = states_in("docs/reference/states.md", "| State |", 1);
     assert!(states.remove("Serving"), "the table was not found");

@@ -51,7 +51,7 @@ const CRATES: &[(&str, &str)] = &[
     ("course-store", ""),
     ("testkit", "core protocol tls net storage client local-cluster linearizability"),
     ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd-api"),
-    ("deploy-tests", "client testkit"),
+    ("deploy-tests", "protocol client testkit"),
     ("same-features", ""),
 ];
 
@@ -523,8 +523,8 @@ fn checks_report_violations() {
         ("src/server/c/inner.rs", "use super::super::A;"),
         ("src/server/d/mod.rs", "use super::{A, Shared};"),
         // These two files may import each other, because they are outside `WITHOUT_FILE_CYCLES`.
-        ("src/server/e.rs", "use super::f::F;"),
-        ("src/server/f.rs", "use super::e::E;"),
+        ("crates/store/src/e.rs", "use super::f::F;"),
+        ("crates/store/src/f.rs", "use super::e::E;"),
         ("etcd/kv_etcd/src/main.rs", "use kv_etcd::start;"),
         ("etcd/kv_etcd/src/start/mod.rs", "use self::{a::A, d::D}; struct Shared;"),
         ("etcd/kv_etcd/src/start/a.rs", "use super::b::B;"),
