@@ -102,7 +102,7 @@ class AsyncStream(_Stream[T], Async):
 
     async def __anext__(self) -> T:
         if self._turn_ends < monotonic():
-            self._turn_ends = await end_turn()
+            self._turn_ends = await end_turn(self._turn_ends)
         while not self._ready:
             if not await run(self._native.fill(self._ready, None)):
                 raise StopAsyncIteration
@@ -127,7 +127,7 @@ class AsyncWatch(AsyncStream[Changes]):
     async def next(self, timeout: Duration | None = None) -> Changes | None:
         """Return the next revision's changes, or None after `timeout` or once it is closed."""
         if self._turn_ends < monotonic():
-            self._turn_ends = await end_turn()
+            self._turn_ends = await end_turn(self._turn_ends)
         if not self._ready:
             await run(self._native.fill(self._ready, timeout))
         return self._take() if self._ready else None

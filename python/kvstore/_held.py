@@ -43,7 +43,7 @@ class Holding:
     dropper: object = None
     closer: object = None
 
-    def __init__(self, wrapper: "_Held[Any]", origin: str) -> None:
+    def __init__(self, wrapper: "_Held[Any]", origin: tuple[str, int]) -> None:
         self.native: native.Lock | native.Lease = wrapper._native
         self.origin = origin
         self.taker = _caller()
@@ -52,10 +52,11 @@ class Holding:
         self.wrapper = weakref.ref(wrapper, functools.partial(_on_forgotten, id(self.native)))
 
     def __str__(self) -> str:
+        origin = "{}:{}".format(*self.origin)
         if isinstance(self.native, native.Lease):
-            return f"the lease {self.native.id:016x} from {self.origin}"
+            return f"the lease {self.native.id:016x} from {origin}"
         name = self.native.key.rpartition(b"/")[0].decode(errors="backslashreplace")
-        return f"the lock {name!r} from {self.origin}"
+        return f"the lock {name!r} from {origin}"
 
     def claim(self, block: object) -> bool:
         """Return whether `block` is the first to ask. No thread or signal can split this step."""
@@ -124,7 +125,7 @@ class _Held(Closable, Generic[H]):
     # The message with which `close` fails from now on.
     _ending: str | None = None
 
-    def __init__(self, handle: H, origin: str) -> None:
+    def __init__(self, handle: H, origin: tuple[str, int]) -> None:
         self._native = handle
         holdings[id(handle)] = Holding(self, origin)
 
@@ -134,7 +135,7 @@ class _Held(Closable, Generic[H]):
         frame = sys._getframe(1)
         while frame.f_back is not None and frame.f_code.co_filename.startswith(PACKAGE):
             frame = frame.f_back
-        origin = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        origin = frame.f_code.co_filename, frame.f_lineno
 
         def wrap(handle: H) -> Self:
             try:

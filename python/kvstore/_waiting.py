@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import importlib
+import math
 import os
 import socket
 import sys
@@ -108,9 +109,11 @@ class _Waiters:
         self.loop = loop
         self.wakeups = Wakeups()
         self.futures: dict[int, asyncio.Future[None]] = {}
+        self.woken_at = 0.0
         loop.add_reader(self.wakeups.fileno(), self._wake)
 
     def _wake(self) -> None:
+        self.woken_at = time.monotonic()
         for token in self.wakeups.take():
             future = self.futures.get(token)
             if future is not None and not future.done():
@@ -146,9 +149,14 @@ async def run(call: Call[T]) -> T:
         call.cancel()
 
 
-async def end_turn() -> float:
-    """Let the other tasks run, and return when the caller must do so again."""
-    await asyncio.sleep(0)
+async def end_turn(due: float = math.inf) -> float:
+    """Let the other tasks run, and return when the caller must do so again.
+
+    `due` is the previous result. If the loop has run since that call, this one need not yield.
+    """
+    waiters = _loops.get(id(asyncio.get_running_loop()))
+    if waiters is None or waiters.woken_at <= due - TURN_SECONDS:
+        await asyncio.sleep(0)
     return time.monotonic() + TURN_SECONDS
 
 
