@@ -88,6 +88,9 @@ mod tests {
         let binary = (0..=u8::MAX).map(|byte| Bytes::from(vec![0xff, byte, b'0']));
         let pairs: BTreeMap<_, _> =
             odd.into_iter().chain(binary).map(|bytes| (bytes.clone(), bytes)).collect();
-        assert_eq!(crate::import_file::parse(export(&pairs).as_bytes()).unwrap(), pairs);
+        assert_eq!(
+            crate::import_file::parse(export(&pairs).as_bytes()).unwrap(),
+            Vec::from_iter(pairs)
+        );
     }
 }

@@ -2,7 +2,6 @@
 //! of `consul kv export`.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -27,7 +26,7 @@ const MAX_DEPTH: usize = 64;
 const SHOWN_CHARS: usize = 128;
 
 /// Parses `input` while it reads it. An error names its key, or its line and column.
-pub(crate) fn parse(input: impl Read) -> io::Result<BTreeMap<Bytes, Bytes>> {
+pub(crate) fn parse(input: impl Read) -> io::Result<Vec<(Bytes, Bytes)>> {
     // Without passing UTF-8 through, the decoder would replace invalid bytes in silence.
     let mut decoder = DecodeReaderBytesBuilder::new();
     let text = decoder.utf8_passthru(true).strip_bom(true).build(input);
@@ -38,51 +37,64 @@ pub(crate) fn parse(input: impl Read) -> io::Result<BTreeMap<Bytes, Bytes>> {
             "it has zero bytes, as UTF-16 without a byte order mark does; save it as UTF-8",
         ));
     }
-    let mut pairs = BTreeMap::new();
+    let mut pairs = Pairs::default();
     // Only a `BufReader` that the parser owns is read quickly, byte by byte.
     let mut parser = serde_json::Deserializer::from_reader(BufReader::new(&mut text));
-    let folder = Folder { pairs: &mut pairs, bytes: &mut 0, path: Vec::new(), depth: 0 };
+    let folder = Folder { pairs: &mut pairs, path: Vec::new(), depth: 0 };
     let result = parser.deserialize_any(folder).and_then(|()| parser.end());
     drop(parser);
     if text.limit() == 0 {
         return Err(io::Error::other(TOO_LARGE));
     }
-    result.map(|()| pairs).map_err(io::Error::other)
+    result.map_err(io::Error::other)?;
+    pairs.ascending.extend(pairs.others);
+    Ok(pairs.ascending)
+}
+
+/// The pairs of a file. Most files are sorted, and so need no search for a duplicate.
+#[derive(Default)]
+struct Pairs {
+    ascending: Vec<(Bytes, Bytes)>,
+    /// The pairs that came after a higher key.
+    others: BTreeMap<Bytes, Bytes>,
+    bytes: u64,
+}
+
+impl Pairs {
+    fn insert(&mut self, key: Bytes, value: Bytes) -> Result<(), String> {
+        self.bytes += (key.len() + value.len() + PAIR_BYTES) as u64;
+        if key.len() > MAX_KEY_BYTES {
+            return Err(about(&key, format_args!("it exceeds {MAX_KEY_BYTES} bytes")));
+        } else if self.bytes > MAX_BYTES {
+            return Err(TOO_LARGE.into());
+        } else if self.ascending.last().is_none_or(|(last, _)| *last < key) {
+            self.ascending.push((key, value));
+        } else if self.ascending.binary_search_by(|(other, _)| other.cmp(&key)).is_ok()
+            || self.others.insert(key.clone(), value).is_some()
+        {
+            return Err(about(&key, "it appears a second time"));
+        }
+        Ok(())
+    }
 }
 
 /// Collects the pairs of one object. serde's own maps would accept a duplicate key.
 struct Folder<'a> {
-    pairs: &'a mut BTreeMap<Bytes, Bytes>,
-    /// The size of `pairs`.
-    bytes: &'a mut u64,
+    pairs: &'a mut Pairs,
     /// The start of all keys in the object.
     path: Vec<u8>,
     depth: usize,
 }
 
 impl Folder<'_> {
-    fn insert(&mut self, key: Vec<u8>, value: Bytes) -> Result<(), String> {
-        if key.len() > MAX_KEY_BYTES {
-            return Err(about(&key, format_args!("it exceeds {MAX_KEY_BYTES} bytes")));
-        }
-        *self.bytes += (key.len() + value.len() + PAIR_BYTES) as u64;
-        if *self.bytes > MAX_BYTES {
-            return Err(TOO_LARGE.into());
-        }
-        match self.pairs.entry(key.into()) {
-            Entry::Occupied(earlier) => {
-                return Err(about(earlier.key(), "it appears a second time"));
-            }
-            Entry::Vacant(place) => place.insert(value),
-        };
-        Ok(())
-    }
-
     /// Adds the member `name` of this object, whose value is the JSON text `json`.
     fn add(&mut self, name: &str, json: &str) -> Result<(), String> {
         let mut key =
             [&self.path, &*decode(name).map_err(|why| about(name.as_bytes(), why))?].concat();
         let value = match json.as_bytes()[0] {
+            b'"' if !json.contains(['\\', '$']) => {
+                Bytes::copy_from_slice(&json.as_bytes()[1..json.len() - 1])
+            }
             b'"' => {
                 let text: String = serde_json::from_str(json).map_err(|why| about(&key, why))?;
                 decode(&text).map_err(|why| about(&key, why))?.into_owned().into()
@@ -94,12 +106,7 @@ impl Folder<'_> {
                 if !key.ends_with(b"/") {
                     key.push(b'/');
                 }
-                let folder = Folder {
-                    pairs: self.pairs,
-                    bytes: self.bytes,
-                    path: key,
-                    depth: self.depth + 1,
-                };
+                let folder = Folder { pairs: self.pairs, path: key, depth: self.depth + 1 };
                 let result = serde_json::Deserializer::from_str(json).deserialize_map(folder);
                 // The position in this part of the file would mislead.
                 let without_position = |text: String| match text.rsplit_once(" at line ") {
@@ -114,7 +121,7 @@ impl Folder<'_> {
             }
             _ => Bytes::copy_from_slice(json.as_bytes()),
         };
-        self.insert(key, value)
+        self.pairs.insert(key.into(), value)
     }
 
     /// Adds one element of Consul's list.
@@ -133,7 +140,7 @@ impl Folder<'_> {
         }
         let value =
             BASE64_STANDARD.decode(value).map_err(|_| about(key, "its value is not base64"))?;
-        self.insert(key.to_vec(), value.into())
+        self.pairs.insert(Bytes::copy_from_slice(key), value.into())
     }
 }
 
@@ -186,7 +193,7 @@ mod tests {
     fn numbers_stay_as_written_and_objects_are_folders() {
         let text =
             r#"{"n": 1.50, "big": 1e400, "db": {"on": true, "pool/": {"max": -0}, "none": {}}}"#;
-        assert_eq!(pairs(text), ["big=1e400", "db/on=true", "db/pool/max=-0", "n=1.50"]);
+        assert_eq!(pairs(text), ["n=1.50", "big=1e400", "db/on=true", "db/pool/max=-0"]);
     }
 
     #[test]

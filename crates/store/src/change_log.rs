@@ -118,23 +118,20 @@ impl StateMachine {
     ) -> StoreResult<Option<LogCursor>> {
         check_not_empty(keys)?;
         let (keys, start) = (Span::of(keys), (from.revision, from.skip as usize).max((oldest, 0)));
-        let candidates = self.kept().flat_map(|part| {
-            let (revision, skip) = start.max((part.watchable(), 0));
-            part.candidates(&keys, revision, skip)
-        });
         let (mut page_bytes, mut next) = (0, None);
-        for Candidate { change, nth, examined } in candidates {
-            let revision = change.revision();
-            if revision > until {
-                break;
-            }
-            if page_bytes >= PAGE_WORK_BYTES {
-                next = Some(LogCursor { revision, skip: nth as u32 });
-                break;
-            }
-            page_bytes += examined as u64 * EXAMINED_KEY_BYTES + change.key().len() as u64;
-            if keys.contains(change.key()) {
-                page_bytes += visit(change) as u64;
+        'page: for part in self.kept() {
+            let (revision, skip) = start.max((part.watchable(), 0));
+            for Candidate { change, nth, examined } in part.candidates(&keys, revision, skip) {
+                let revision = change.revision();
+                if revision > until || page_bytes >= PAGE_WORK_BYTES {
+                    next = (revision <= until).then_some(LogCursor { revision, skip: nth as u32 });
+                    break 'page;
+                }
+                let key = change.key();
+                page_bytes += examined as u64 * EXAMINED_KEY_BYTES + key.len() as u64;
+                if keys.contains(key) {
+                    page_bytes += visit(change) as u64;
+                }
             }
         }
         *work_bytes += page_bytes;

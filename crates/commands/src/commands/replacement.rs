@@ -64,7 +64,9 @@ impl Runner<'_> {
             None => import_file::parse(stdin()),
         };
         let pairs = pairs.map_err(|why| invalid(&why))?;
-        if !added.is_empty() && !pairs.is_empty() && pairs.keys().all(|key| key.starts_with(added))
+        if !added.is_empty()
+            && !pairs.is_empty()
+            && pairs.iter().all(|(key, _)| key.starts_with(added))
         {
             return Err(
                 invalid(&"all its keys already start with the prefix, so omit --relative").into()

@@ -5,6 +5,7 @@
 
 mod commit;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -93,22 +94,13 @@ impl AsyncClient {
                  cannot delete everything",
             ));
         }
-        let plan = if prune {
-            let page = wanted.iter().map(|(key, value)| KeyValue::new(key.clone(), value.clone()));
-            client
-                .compare_range(keys, SortedPairs { page: page.collect(), rest: Rest::None })
-                .await?
-        } else {
-            let values = wanted.iter().map(|(key, value)| (key.clone(), Some(value.clone())));
-            client.plan_values(&Vec::from_iter(values)).await?
-        };
-        match plan.value.leased.iter().find(|key| wanted.contains_key(*key)) {
-            Some(key) => Err(Rejection::Mismatch.error(format!(
-                "{} has a lease, so an import cannot set it: delete that key, or leave it out",
-                shown(key)
-            ))),
-            None => Ok(plan),
+        if prune {
+            let page = wanted.into_iter().map(|(key, value)| KeyValue::new(key, value)).collect();
+            return client.compare_range(keys, SortedPairs { page, rest: Rest::None }).await;
         }
+        let values = Vec::from_iter(wanted.into_iter().map(|(key, value)| (key, Some(value))));
+        let plan = client.plan_values(&values).await?;
+        plan.value.leased.first().map(cannot_import).map_or(Ok(plan), Err)
     }
 
     /// Returns the changes that would make the keys with `prefix` what they were after `revision`.
@@ -244,6 +236,7 @@ impl AsyncClient {
         keys: KeyRange,
         mut wanted: SortedPairs,
     ) -> Result<Reply<Replacement>> {
+        let is_import = matches!(wanted.rest, Rest::None);
         wanted.fill().await?;
         let mut scan = self.scan(Range::new(keys.clone()));
         let first = scan.next().await.ok_or_else(Error::unexpected_result)??;
@@ -256,13 +249,21 @@ impl AsyncClient {
             current.fill().await?;
             wanted.fill().await?;
             let (old, new) = (&mut current.page, &mut wanted.page);
-            let firsts = old.front().into_iter().chain(new.front());
-            let Some(key) = firsts.map(|pair| &pair.key).min().cloned() else {
-                return Ok(header.with_value(replacement.relying_on(basis)));
+            let order = match (old.front(), new.front()) {
+                (None, None) => return Ok(header.with_value(replacement.relying_on(basis))),
+                (Some(old), Some(new)) => old.key.cmp(&new.key),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
             };
-            let [old, new] = [old, new].map(|page| page.pop_front_if(|pair| pair.key == key));
+            let (old, new) =
+                (old.pop_front_if(|_| order.is_le()), new.pop_front_if(|_| order.is_ge()));
+            let key = &old.as_ref().or(new.as_ref()).expect("one of the pages has a pair").key;
+            let is_leased = has_lease(old.as_ref()) || has_lease(new.as_ref());
+            if is_import && is_leased && new.is_some() {
+                return Err(cannot_import(key));
+            }
             if let Some(folder) = &mut folder {
-                folder.check(&key, has_lease(old.as_ref()) || has_lease(new.as_ref()))?;
+                folder.check(key, is_leased)?;
             }
             if !replacement.add(old.as_ref(), new.as_ref())? {
                 basis.note_unchanged(old.as_ref());
@@ -449,6 +450,13 @@ fn sorted_pairs(
         }
     }
     Ok(pairs)
+}
+
+fn cannot_import(key: &Bytes) -> Error {
+    Rejection::Mismatch.error(format!(
+        "{} has a lease, so an import cannot set it: delete that key, or leave it out",
+        shown(key)
+    ))
 }
 
 /// Names `key` in a message.
