@@ -39,6 +39,7 @@ def etcd_compose(lab):
     follow(machine, "Taking a backup")
     operate(machine, "docker compose run --rm client etcdctl put colour red")
     follow(machine, "Restoring a backup")
+    assert operate(machine, "docker compose --profile tools down --volumes; docker volume ls --quiet") == ""
 
 
 PARTS = [etcd_compose]
