@@ -22,7 +22,7 @@ RUN deploy/container/assemble-root target/dist /etcd/usr/bin /image \
 # The services `certs` and `bootstrap` of compose.yaml need a shell, which the main image lacks.
 FROM debian:forky-slim AS certs
 COPY --from=build /image/usr/local/bin/kvstore /usr/local/bin/
-RUN install -d -o 65532 -g 65532 -m 700 /var/lib/kvstore /etc/kvstore/member /etc/kvstore/root /volumes/1 /volumes/2 /volumes/3
+RUN install -d -o 65532 -g 65532 -m 700 /var/lib/kvstore /etc/kvstore/member /etc/kvstore/root /volumes/1 /volumes/2 /volumes/3 /volumes/marker
 
 # Like etcd's image, this one has no entrypoint and runs as root, because kubeadm's keys and data directory belong to root.
 # Our Compose files and manifests run it as user 65532.

@@ -108,7 +108,8 @@ services:
     extra_hosts: ["node-1:127.0.0.1", "node-2:127.0.0.1", "node-3:127.0.0.1"]
     environment: *node-environment
     # The last step creates root.password. The nodes do not start without that file, and this service refuses to run
-    # with it. An interrupted run can therefore be repeated, but a finished one cannot.
+    # with it. An interrupted run can therefore be repeated, but a finished one cannot. If that file is lost, the
+    # volume `marker` still prevents a second cluster, and this service only creates a password.
     entrypoint:
       - sh
       - -ec
@@ -116,9 +117,11 @@ services:
         fail() { echo "$$1: see docs/run.md#with-compose" >&2; exit 1; }
         trap 'fail "interrupted, so repeat the command"' INT TERM
         cd /etc/kvstore/member
+        [ ! -e root.password ] || { : >/volumes/marker/formed; sync /volumes/marker; }
         [ ! -e root.password ] || fail "this project has had a cluster, so start it, or restore it if its data is lost"
         [ -e member.crt ] || fail "the nodes have no certificate, so run the service certs first"
         [ -s new.password ] || (umask 077; head -c 18 /dev/urandom | base64 >new.password; sync new.password)
+        [ ! -e /volumes/marker/formed ] || { mv new.password root.password; sync .; exit; }
         for N in 1 2 3; do
           kvstore --id $$N --port 900$$N --advertise node-$$N:900$$N --data-dir /volumes/$$N/data \
             --root-password-file new.password &
@@ -132,9 +135,16 @@ services:
         done
         kill $$nodes
         wait
+        : >/volumes/marker/formed
+        sync /volumes/marker
         mv new.password root.password
         sync .
-    volumes: ["data-1:/volumes/1", "data-2:/volumes/2", "data-3:/volumes/3", "member-certs:/etc/kvstore/member"]
+    volumes:
+      - data-1:/volumes/1
+      - data-2:/volumes/2
+      - data-3:/volumes/3
+      - member-certs:/etc/kvstore/member
+      - marker:/volumes/marker
 
   # `docker compose run --rm client ARGUMENT...` runs kv_client as the user root.
   client:
@@ -153,6 +163,7 @@ volumes:
   data-1:
   data-2:
   data-3:
+  marker:
   certs:
   member-certs:
   root-certs:

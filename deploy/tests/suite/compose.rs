@@ -157,3 +157,20 @@ fn three_empty_nodes_form_no_cluster_and_a_backup_restores_it() -> Result<()> {
     project.shell(restore)?;
     check_cluster(&mut project, "hello")
 }
+
+#[test]
+fn bootstrap_forms_no_cluster_after_the_loss_of_all_data_and_of_the_members_keys() -> Result<()> {
+    require_tools();
+    let mut project = started()?;
+    project.shell("docker compose down")?;
+    for volume in ["member-certs", "data-1", "data-2", "data-3"] {
+        project.shell(&format!("docker volume rm --force kvstore-nodes_{volume}"))?;
+    }
+    let [start, ..] = commands();
+    project.shell(&start.replace("docker compose up --wait", ""))?;
+    lose_volumes(&mut project, &[])?;
+    project.instances["node-1"]
+        .container
+        .wait_for_log("was started to join an existing cluster")?;
+    Ok(())
+}
