@@ -17,7 +17,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 
 use crate::errors::{Failure, Result};
-use crate::owned::{Owned, lock};
+use crate::owned::{Owned, lock, this_process};
 use crate::values::Seconds;
 
 /// How often a blocked thread looks for a signal, because a signal does not unpark it.
@@ -29,8 +29,11 @@ pub(crate) const NONE: Option<bool> = None;
 type Task = Pin<Box<dyn Future<Output = Result<Py<PyAny>>> + Send>>;
 type OwnedTask = Owned<Task, true>;
 
+/// A call, the deadline that ends it, and the process that has made it.
+type Contender = (Weak<OwnedTask>, Deadline, u64);
+
 /// The calls that wait in a lock's queue. Only a thread that has the GIL locks this.
-static CONTENDERS: Mutex<Vec<(Weak<OwnedTask>, Deadline)>> = Mutex::new(Vec::new());
+static CONTENDERS: Mutex<Vec<Contender>> = Mutex::new(Vec::new());
 
 /// An operation that begins with its first poll.
 #[pyclass(frozen, generic, module = "kvstore._native")]
@@ -51,9 +54,9 @@ impl Call {
     pub(crate) fn contending(self, deadline: Deadline) -> Self {
         let mut contenders = lock(&CONTENDERS);
         if contenders.len() == contenders.capacity() {
-            contenders.retain(|(task, _)| task.strong_count() > 0);
+            contenders.retain(|(task, ..)| task.strong_count() > 0);
         }
-        contenders.push((Arc::downgrade(&self.0), deadline));
+        contenders.push((Arc::downgrade(&self.0), deadline, this_process()));
         self
     }
 
@@ -113,8 +116,8 @@ impl Call {
     #[staticmethod]
     fn leave_queues() -> Self {
         let contenders = std::mem::take(&mut *lock(&CONTENDERS));
-        let take = |(task, deadline): (Weak<OwnedTask>, Deadline)| {
-            let task = task.upgrade()?.take().ok()??;
+        let take = |(task, deadline, process): Contender| {
+            let task = task.upgrade().filter(|_| process == this_process())?.take().ok()??;
             deadline.cancel();
             Some(task)
         };

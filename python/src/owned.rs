@@ -27,7 +27,7 @@ pub(crate) fn this_process() -> u64 {
 /// therefore hang, release the parent's locks, or close a descriptor whose number the child has reused.
 ///
 /// Asking for the process id is a system call. A value that `IS_BRIEF` omits it, and so misses only a
-/// fork that bypasses Python's hooks, as in uWSGI. That leaves no thread that could use such a value.
+/// fork that bypasses Python's hooks, as in uWSGI. Only the thread that has made such a value may use it.
 pub(crate) struct Owned<T, const IS_BRIEF: bool = false> {
     process: AtomicU64,
     /// Only a thread that has the GIL locks this, so it is never locked at a fork.

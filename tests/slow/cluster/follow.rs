@@ -108,6 +108,23 @@ fn command_dies_with_a_killed_follow_but_the_daemon_of_an_earlier_run_stays() ->
 }
 
 #[test]
+fn follow_runs_although_its_idle_watchdog_was_stopped_or_killed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    for (signal, value) in [(Signal::STOP, "1"), (Signal::KILL, "2")] {
+        client.delete("app/a")?;
+        let mut follow = follow(&cluster, &[], PRINT)?;
+        follow.expect_on_stderr("no key starts with")?;
+        let children = Command::new("pgrep").args(["-P", &follow.pid().to_string()]).output()?;
+        let watchdog = Pid::from_raw(String::from_utf8(children.stdout)?.trim().parse()?);
+        rustix::process::kill_process(watchdog.expect("a process id is not 0"), signal)?;
+        client.put("app/a", value)?;
+        follow.expect(&format!("{{app/a:{value}}}"))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn follow_reaps_orphans_and_sees_a_success_if_its_parent_ignores_sigchld() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;

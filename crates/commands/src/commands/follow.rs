@@ -50,6 +50,9 @@ impl Runner<'_> {
             let has_permanent_key = seen.pairs().any(|pair| pair.lease == LeaseId::NONE);
             let is_empty =
                 had_permanent_key.map_or(seen.pairs().len() == 0, |had| had && !has_permanent_key);
+            if !is_empty {
+                had_permanent_key = Some(has_permanent_key);
+            }
             if is_empty && !arguments.allow_empty {
                 print_error(format_args!(
                     "kv_client: no key {}starts with {} at revision {}, so the command was not run; \
@@ -59,7 +62,6 @@ impl Runner<'_> {
                     seen.revision()
                 ));
             } else if !installed.as_ref().is_some_and(|last| is_same_input(last, &seen)) {
-                had_permanent_key = Some(has_permanent_key);
                 // The run at the start does not delay the first change.
                 let interval = next_start.map_or_default(|_| arguments.interval);
                 next_start = Some(Instant::now() + interval);

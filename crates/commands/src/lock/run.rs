@@ -26,7 +26,7 @@ impl Run {
         program: &[OsString],
         stdin: impl AsFd,
     ) -> io::Result<Self> {
-        let watchdog = watchdog.guard(program, stdin, Launch::Immediate)?;
+        let watchdog = watchdog.revived()?.guard(program, stdin, Launch::Immediate)?;
         let mut terminal = Terminal::open(watchdog.group, false);
         terminal.continue_command();
         Ok(Self { terminal, watchdog })

@@ -18,7 +18,7 @@ use super::driver::{Driver, get};
 use super::*;
 use crate::users::{Content, Role, Table};
 
-type Verdict = Result<(), AuthError>;
+type Permitted = Result<(), AuthError>;
 
 const TTL_MS: u64 = 100_000;
 
@@ -42,7 +42,7 @@ fn request(operation: Operation) -> RequestBody {
     RequestBody::Write(write(&ephemeral(0, 1), 1, operation))
 }
 
-fn verdict(applied: Applied) -> Verdict {
+fn verdict(applied: Applied) -> Permitted {
     match applied {
         Applied::Rejected(RequestError::Store(StoreError::Auth(error)))
         | Applied::Written { outcome: Outcome::Failed(StoreError::Auth(error)), .. } => Err(error),
@@ -83,16 +83,16 @@ impl Driver {
         })
     }
 
-    fn run_as_root(&mut self, operation: Operation) -> Verdict {
+    fn run_as_root(&mut self, operation: Operation) -> Permitted {
         let write = self.next_write(operation);
         verdict(self.write_as(user(ROOT), &write))
     }
 
-    fn change(&mut self, change: UserChange) -> Verdict {
+    fn change(&mut self, change: UserChange) -> Permitted {
         self.run_as_root(Operation::ChangeUsers(Box::new(change)))
     }
 
-    fn log_in(&mut self, name: &str, token: TokenId) -> Verdict {
+    fn log_in(&mut self, name: &str, token: TokenId) -> Permitted {
         let login = UserCommand::LogIn {
             name: name.into(),
             hash: Secret::new(name),

@@ -71,6 +71,15 @@ impl IdleWatchdog {
         Ok(Self { process, channel: Channel(ours), inherited })
     }
 
+    /// Continues this watchdog if it was stopped, and replaces it if it has exited.
+    pub(super) fn revived(mut self) -> io::Result<Self> {
+        if !matches!(self.process.try_wait(), Ok(None)) {
+            return Self::start(None);
+        }
+        kill_process(Pid::from_child(&self.process), Signal::CONT)?;
+        Ok(self)
+    }
+
     /// Makes the watchdog create the process of `program`.
     pub(super) fn guard(
         self,
