@@ -1,5 +1,6 @@
 """Mirrors and streams, each in a blocking form and one for asyncio."""
 
+import math
 from collections import deque
 from time import monotonic
 from typing import Generic, Self, TypeVar
@@ -97,16 +98,24 @@ class Stream(_Stream[T], Blocking):
 class AsyncStream(_Stream[T], Async):
     """A Stream for asyncio. Cancelling its reader loses no item."""
 
+    # When this stream has last waited, or has let others run.
+    _resumed_at = math.inf
+
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
         if self._turn_ends < monotonic():
-            self._turn_ends = await end_turn(self._turn_ends)
+            await self._end_turn()
         while not self._ready:
             if not await run(self._native.fill(self._ready, None)):
                 raise StopAsyncIteration
+            self._resumed_at = monotonic()
         return self._take()
+
+    async def _end_turn(self) -> None:
+        self._turn_ends = await end_turn(self._resumed_at)
+        self._resumed_at = monotonic()
 
 
 class Watch(Stream[Changes]):
@@ -127,7 +136,8 @@ class AsyncWatch(AsyncStream[Changes]):
     async def next(self, timeout: Duration | None = None) -> Changes | None:
         """Return the next revision's changes, or None after `timeout` or once it is closed."""
         if self._turn_ends < monotonic():
-            self._turn_ends = await end_turn(self._turn_ends)
+            await self._end_turn()
         if not self._ready:
             await run(self._native.fill(self._ready, timeout))
+            self._resumed_at = monotonic()
         return self._take() if self._ready else None

@@ -149,13 +149,13 @@ async def run(call: Call[T]) -> T:
         call.cancel()
 
 
-async def end_turn(due: float = math.inf) -> float:
+async def end_turn(since: float = math.inf) -> float:
     """Let the other tasks run, and return when the caller must do so again.
 
-    `due` is the previous result. If the loop has run since that call, this one need not yield.
+    It does not yield if the loop has already run after the time `since`.
     """
     waiters = _loops.get(id(asyncio.get_running_loop()))
-    if waiters is None or waiters.woken_at <= due - TURN_SECONDS:
+    if waiters is None or waiters.woken_at <= since:
         await asyncio.sleep(0)
     return time.monotonic() + TURN_SECONDS
 
