@@ -124,7 +124,9 @@ groups:
           summary: "The nodes of the kvstore cluster have been running different versions for more than a day"
           runbook_url: docs/troubleshooting.md#kvstoreversionsdiffer
       - alert: KvstoreCertificateExpires
-        expr: '{__name__=~"kvstore_(client_)?certificate_expiry_timestamp_seconds"} - time() < 30 * 86400'
+        expr: >-
+          kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          or kvstore_client_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         # By default, cert-manager renews a certificate when exactly 30 days are left.
         for: 30m
         labels: { severity: warning }

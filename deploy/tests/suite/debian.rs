@@ -681,7 +681,8 @@ fn setup_listens_on_ipv6_for_such_an_address_and_the_timer_explains_lost_credent
         let setup = format!("rm -f /etc/kvstore/node.env; kvstore-setup join 1 '1={address}:9001'");
         machines.check(1, &format!("{setup}; {host}"), expected)?;
     }
-    let drop_in = r"mkdir /run/systemd/system/service.d
+    // The backup would wait for the node, which never finishes its start.
+    let drop_in = r"systemctl stop kvstore; mkdir /run/systemd/system/service.d
         printf '[Service]\nLoadCredential=\n' >/run/systemd/system/service.d/zzz-lxc-service.conf
         systemctl daemon-reload; ! systemctl start kvstore-backup";
     machines.run(1, drop_in)?;

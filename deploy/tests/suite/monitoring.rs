@@ -369,6 +369,8 @@ fn check_queries(site: &Site) -> Result<()> {
     }
     // Only `kv_etcd` exports this series, so its tests check it instead.
     ensure!(all_selectors.remove("kvstore_set_aside_bytes"));
+    // This one exists only while a client's certificate is about to expire.
+    ensure!(all_selectors.remove("kvstore_client_certificate_expiry_timestamp_seconds"));
     for selector in all_selectors {
         site.check_selector(selector)?;
     }
