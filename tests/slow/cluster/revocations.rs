@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Client, Options};
+use kvstore::client::{Client, KeyRange, Options, WatchOptions};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_testkit::certificates::{
     REVOCATION_LIST, certify, credential, dial_options, issue, revoke,
@@ -39,13 +40,20 @@ fn revocation_ends_connections_and_holds_on_a_replaced_node_until_it_is_lifted()
     let (mut cluster, files) = secured(3)?;
     let files = files.path();
     let options = Options::new([cluster.endpoint(2)]).with_timeout(TIMEOUT);
-    let writer = Client::connect(options.with_tls(credential(files, "writer")?))?;
+    let options = options.with_tls(credential(files, "writer")?);
+    let writer = Client::connect(options.clone())?;
     writer.put("key", "1")?;
+    let mut watcher =
+        Client::connect(options)?.watch(KeyRange::key("key"), WatchOptions::default())?;
     let serial = credential(files, "writer")?.certificate().context("no certificate")?.serial;
     for _ in 0..2 {
         ensure!(as_root(&cluster, files, "certificate revoke @writer.crt", 0)?.contains(&serial));
     }
     ensure!(writer.get("key").is_err() && writer.put("key", "2").is_err());
+    // The leader rejects each new request, but only the end of its connection stops a watch.
+    eventually("the watch ends", || {
+        (watcher.next_timeout(Duration::ZERO).is_err() || !watcher.is_connected()).then_some(())
+    })?;
     let list = as_root(&cluster, files, "certificate list", 0)?;
     ensure!(
         list.lines().count() == 2 && list.contains(&format!("writer  {serial}  CN=")),

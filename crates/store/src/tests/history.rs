@@ -325,6 +325,8 @@ impl World {
         }
         self.run(ROOT, Operation::revoke_lease(id));
         self.pass(millis);
+        let oldest = self.state().oldest_revision();
+        drop(self.driver.state.release_history(oldest));
     }
 }
 
