@@ -36,7 +36,7 @@ const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "res
 
 /// The user and group of every service.
 const USER: u32 = 65532;
-/// The image that is based on Debian. This machine's `/bin` and `/lib` stand in for that.
+/// The image that is based on Debian. The sandbox mounts this machine's `/bin` and `/lib` instead.
 const DEBIAN_IMAGE: &str = "kvstore-certs";
 /// Makes bash pass each command of a guide to [`Project::execute`], as a line with the path of its
 /// stdin and its words. After the response, which is an empty line, bash takes the command's stdout

@@ -67,18 +67,6 @@ impl Replica {
         self.integrity.report(now, &self.raft, transport);
     }
 
-    /// Returns whether this node differs from another member, and no majority has decided which of
-    /// them is right.
-    pub fn is_disputed(&self) -> bool {
-        self.integrity.is_disputed()
-    }
-
-    /// Returns whether this node has started from its files, and has not yet compared its data with
-    /// that of other members. Every result that reveals data waits for that.
-    pub fn awaits_comparison(&self) -> bool {
-        self.integrity.awaits_comparison()
-    }
-
     /// Returns whether new linearizable reads must not ask for a read index yet. Without a leader
     /// they may, because that only sends them back to wait for one.
     pub(super) fn holds_reads(&self, now: Instant) -> bool {

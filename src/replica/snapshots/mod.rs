@@ -287,7 +287,7 @@ impl Snapshots {
     ///   about half the snapshot's size at most, or a new snapshot would be due. During the
     ///   transfer, it grows by less than the snapshot's size if the follower can keep up.
     ///
-    /// Neither applies to the entries up to `forgotten_at`, whose values must leave the disk.
+    /// The entries up to `forgotten_at` are never kept, because `history --forget` has dropped their values.
     pub(super) fn compact_log(
         &mut self,
         now: Instant,

@@ -73,7 +73,7 @@ impl Check {
         Self { name: name.to_owned(), password: password.clone(), hash, salt }
     }
 
-    /// Returns a digest of all that decides the result of a login. It includes the name, so that
+    /// Returns a digest of the inputs of a password check. It includes the name, so that
     /// unknown users, which all lack a hash, are remembered separately like real ones.
     fn fingerprint(&self) -> u128 {
         let secrets = (self.hash.clone().unwrap_or_default(), self.password.clone());

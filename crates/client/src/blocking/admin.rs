@@ -1,8 +1,8 @@
 //! The calls with which this project's programs administer a cluster.
 
 use std::io::Write;
+use std::time::SystemTime;
 
-use crate::{Replacement, Revision};
 use bytes::Bytes;
 use kvstore_core::types::ClusterId;
 use kvstore_core::types::account::Caller;
@@ -16,11 +16,11 @@ use kvstore_protocol::client::{
 };
 use kvstore_protocol::hello::MemberAddress;
 use kvstore_wire::entry::SnapshotId;
-use std::time::SystemTime;
 
 use super::Client;
 use crate::core::{Reply, Result};
 use crate::operations::{Backup, BackupError, BackupOptions, Destination, NodeView, part};
+use crate::{Replacement, Revision};
 
 /// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so
 /// they are **not stable**.

@@ -16,7 +16,7 @@ fn closed_with_history() -> World {
     world
 }
 
-/// Lets so much time pass that all revisions but the newest are in the older part of the history.
+/// Lets 1,000 seconds pass, which moves all revisions but the newest to the older part of the history.
 /// Calls `meanwhile` every ten seconds.
 fn age_history(world: &mut World, mut meanwhile: impl FnMut(&mut World)) {
     for _ in 0..100 {
