@@ -146,9 +146,9 @@ pub struct Replica {
     /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn,
     /// so that expensive writes cannot starve scans.
     is_scan_due: bool,
-    /// Whether this node was [disputed](Replica::is_disputed) at the end of the last turn.
+    /// Whether this node was [disputed](crate::verdict::State::Disputed) at the end of the last turn.
     was_disputed: bool,
-    /// Whether this node [awaited its first comparison](Replica::awaits_comparison) at the end of the
+    /// Whether this node was [unchecked](crate::verdict::State::Unchecked) at the end of the
     /// last turn.
     was_unchecked: bool,
     peer_evidence: PeerEvidence,
