@@ -58,6 +58,7 @@ fn put() -> Write {
         operation: Operation::Put {
             key: Bytes::from_static(b"a key"),
             value: Bytes::from_static(&[b'v'; VALUE_BYTES]),
+            ttl_ms: None,
         },
     }
 }

@@ -74,7 +74,11 @@ impl Store {
     }
 
     fn put(&mut self, key: Bytes) {
-        self.apply(Operation::Put { key, value: Bytes::from_static(&[b'v'; VALUE_BYTES]) });
+        self.apply(Operation::Put {
+            key,
+            value: Bytes::from_static(&[b'v'; VALUE_BYTES]),
+            ttl_ms: None,
+        });
     }
 
     /// Applies a write from a client that has received the responses to all its earlier writes.

@@ -22,7 +22,7 @@ from ._errors import (
     Unavailable,
 )
 from ._handles import AsyncMirror, AsyncStream, AsyncWatch, Mirror, Stream, Watch
-from ._held import AsyncLease, AsyncLock, Lease, Lock
+from ._held import AsyncLease, AsyncLock, AsyncRegistration, Lease, Lock, Registration
 from ._native import Changes, Compare, Event, KeyValue, Op, Snapshot, Txn, TxnResult
 from ._node import Node
 
@@ -31,6 +31,7 @@ __all__ = [
     "AsyncLease",
     "AsyncLock",
     "AsyncMirror",
+    "AsyncRegistration",
     "AsyncStream",
     "AsyncWatch",
     "Changes",
@@ -48,6 +49,7 @@ __all__ = [
     "Node",
     "Op",
     "OutcomeUnknown",
+    "Registration",
     "ResultsLost",
     "Snapshot",
     "Stream",

@@ -9,7 +9,15 @@ from . import _native as native
 from ._calls import Async, Blocking, Closable, Data, Duration, Path, opens, operation
 from ._errors import LockTimeout, create
 from ._handles import AsyncMirror, AsyncStream, AsyncWatch, Mirror, Stream, Watch
-from ._held import AsyncLease, AsyncLock, Lease, Lock, release_unused
+from ._held import (
+    AsyncLease,
+    AsyncLock,
+    AsyncRegistration,
+    Lease,
+    Lock,
+    Registration,
+    release_unused,
+)
 from ._native import Call, Changes, Items, KeyValue, Question, Txn, TxnResult
 from ._waiting import run, wait
 
@@ -97,8 +105,8 @@ class _Client(Closable):
     ) -> Self:
         """Return a copy with other options, which shares the connections and needs no closing.
 
-        With `stale`, reads need no leader, and may be out of date. With the `write_id` of an
-        OutcomeUnknown, the copy repeats that write, which is applied only once.
+        With `stale`, reads and new mirrors need no leader, and may be out of date. With the
+        `write_id` of an OutcomeUnknown, the copy repeats that write, which is applied only once.
         """
         return self._of(self._native.with_options(timeout, stale, write_id))
 
@@ -118,9 +126,28 @@ class _Client(Closable):
         return self._native.get_pair(key)
 
     @operation
-    def put(self, key: Data, value: Data, *, lease: int | None = None) -> Call[int]:
-        """Set `key`, and return the new revision. With a lease's id, the key ends with it."""
-        return self._native.put(key, value, lease)
+    def put(
+        self, key: Data, value: Data, *, ttl: Duration | None = None, lease: int | None = None
+    ) -> Call[int]:
+        """Set `key`, and return the new revision.
+
+        The key is deleted after `ttl`, which is at least 0.5 s, or when the lease with that id
+        ends. Without either, it is permanent.
+        """
+        return self._native.put(key, value, lease, ttl)
+
+    @operation
+    def ttl(self, key: Data) -> Call[float | None]:
+        """Return the seconds until `key` expires, `math.inf` if never, or None if it is missing."""
+        return self._native.ttl(key)
+
+    @operation
+    def set_ttl(self, key: Data, ttl: Duration | None) -> Call[bool]:
+        """Make `key` expire after `ttl`, or never if that is None. Return whether it exists.
+
+        This fails with the code `key_has_lease` if the key was put with a lease.
+        """
+        return self._native.set_ttl(key, ttl)
 
     @operation
     def delete(self, key: Data) -> Call[bool]:
@@ -138,15 +165,20 @@ class _Client(Closable):
         return self._native.delete_all()
 
     @operation
-    def cas(self, key: Data, expected: Data | None, new: Data) -> Call[bool]:
-        """Set `key` if its value is `expected`, and return whether it was. None means missing."""
-        return self._native.cas(key, expected, new)
+    def cas(
+        self, key: Data, expected: Data | None, new: Data, *, ttl: Duration | None = None
+    ) -> Call[bool]:
+        """Set `key` if its value is `expected`, and return whether it was. None means missing.
+
+        The key is then deleted after `ttl`. Without one, it keeps its TTL or its lease.
+        """
+        return self._native.cas(key, expected, new, ttl)
 
     @operation
     def add(self, key: Data, amount: int = 1, *, ttl: Duration | None = None) -> Call[int]:
         """Add to the decimal number in `key`, and return the sum.
 
-        A missing key counts as 0. If this call creates the key, it is deleted after `ttl`.
+        A missing key counts as 0. A key that is missing or permanent is deleted after `ttl`.
         """
         return self._native.add(key, amount, ttl)
 
@@ -168,7 +200,10 @@ class _Client(Closable):
 
     @opens(Mirror, AsyncMirror)
     def mirror(self, prefix: Data) -> Call[native.Mirror]:
-        """Read all keys that start with `prefix`, and keep that copy current."""
+        """Read all keys that start with `prefix`, and keep that copy current.
+
+        After `with_options(stale=True)`, it also opens during an outage, from a node's local data.
+        """
         return self._native.mirror(prefix)
 
     @opens(Lease, AsyncLease)
@@ -176,16 +211,37 @@ class _Client(Closable):
         """Create a lease, which expires about `ttl` after this process has died."""
         return self._native.lease(ttl)
 
+    @opens(Registration, AsyncRegistration)
+    def register(
+        self, key: Data, value: Data, *, ttl: Duration = DEFAULT_TTL
+    ) -> Call[native.Registration]:
+        """Keep `key` set to `value` until the result is closed, or this process ends.
+
+        The key is put back whenever it is missing, and is deleted about `ttl` after a crash. It
+        replaces only an older registration. The call waits at most a second, and neither an outage
+        nor a refusal makes it raise: they are logged, and shown as the result's `error`.
+        """
+        return self._native.register(key, value, ttl)
+
     @opens(Lock, AsyncLock)
     def lock(
-        self, name: Data, *, ttl: Duration = DEFAULT_TTL, wait: Duration | None = None
+        self,
+        name: Data,
+        *,
+        ttl: Duration = DEFAULT_TTL,
+        wait: Duration | None = None,
+        slots: int | None = None,
+        shared: bool = False,
     ) -> Call[native.Lock]:
         """Wait in line for a lock, and raise LockTimeout if another still has it after `wait`.
 
         A free lock is taken even if `wait` is 0. An outage raises Unavailable. If this process
         dies, the lock is released after about `ttl`.
+
+        Up to `slots` callers hold it together, or any number that are `shared`. They must all give
+        the same, but a caller that gives neither can still get the lock for itself.
         """
-        return self._native.campaign(name, b"", ttl, wait)
+        return self._native.lock(name, slots, shared, ttl, wait)
 
     @opens(Lock, AsyncLock)
     def campaign(
@@ -211,8 +267,8 @@ class Client(_Client, Blocking):
     It finds the leader and retries by itself, so a failover is only a slower call. Each write is
     applied at most once. The child of a fork can go on using it.
 
-    Closing it ends its waits for locks, and releases its locks and leases, unless a block or
-    another thread or task may be using them. Watches and mirrors outlive it.
+    Closing it ends its waits for locks, and releases its locks, leases and registrations, unless
+    a block or another thread or task may be using them. Watches and mirrors outlive it.
     """
 
     def scan(
@@ -243,10 +299,17 @@ class Client(_Client, Blocking):
             call = _answer(step, change)
         return step
 
-    def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> Lock | None:
+    def try_lock(
+        self,
+        name: Data,
+        *,
+        ttl: Duration = DEFAULT_TTL,
+        slots: int | None = None,
+        shared: bool = False,
+    ) -> Lock | None:
         """Take a lock if it is free, and return None if it is held."""
         try:
-            return self.lock(name, ttl=ttl, wait=0)
+            return self.lock(name, ttl=ttl, wait=0, slots=slots, shared=shared)
         except LockTimeout:
             return None
 
@@ -279,9 +342,16 @@ class AsyncClient(_Client, Async):
             call = _answer(step, change)
         return step
 
-    async def try_lock(self, name: Data, *, ttl: Duration = DEFAULT_TTL) -> AsyncLock | None:
+    async def try_lock(
+        self,
+        name: Data,
+        *,
+        ttl: Duration = DEFAULT_TTL,
+        slots: int | None = None,
+        shared: bool = False,
+    ) -> AsyncLock | None:
         """Take a lock if it is free, and return None if it is held."""
         try:
-            return await self.lock(name, ttl=ttl, wait=0)
+            return await self.lock(name, ttl=ttl, wait=0, slots=slots, shared=shared)
         except LockTimeout:
             return None

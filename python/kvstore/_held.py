@@ -1,4 +1,4 @@
-"""Locks and leases, which stay held until they are released or the process exits."""
+"""Locks, leases and registrations, which stay held until they are released or the process exits."""
 
 import asyncio
 import functools
@@ -16,7 +16,8 @@ from ._errors import Error, create
 from ._native import Call, Compare
 from ._waiting import green_library, pending_tasks
 
-H = TypeVar("H", native.Lock, native.Lease)
+H = TypeVar("H", native.Lock, native.Lease, native.Registration)
+L = TypeVar("L", native.Lock, native.Lease)
 
 PACKAGE = os.path.dirname(__file__) + os.sep
 
@@ -37,14 +38,14 @@ def _is_alone() -> bool:
 
 
 class Holding:
-    """A lock or a lease that is held, whether or not the program still refers to it."""
+    """A lock, lease or registration that is held, whether or not the program still refers to it."""
 
     # The callers that have lost its last reference, and closed its client.
     dropper: object = None
     closer: object = None
 
     def __init__(self, wrapper: "_Held[Any]", origin: tuple[str, int]) -> None:
-        self.native: native.Lock | native.Lease = wrapper._native
+        self.native: native.Lock | native.Lease | native.Registration = wrapper._native
         self.origin = origin
         self.taker = _caller()
         self._block: dict[None, object] = {}
@@ -53,6 +54,8 @@ class Holding:
 
     def __str__(self) -> str:
         origin = "{}:{}".format(*self.origin)
+        if isinstance(self.native, native.Registration):
+            return f"the registration from {origin}"
         if isinstance(self.native, native.Lease):
             return f"the lease {self.native.id:016x} from {origin}"
         name = self.native.key.rpartition(b"/")[0].decode(errors="backslashreplace")
@@ -87,7 +90,7 @@ def _on_forgotten(key: int, _: object, is_ending: Callable[[], bool] = sys.is_fi
         holdings.pop(key, None)
     elif holding.is_abandoned() and holding.claim(object()):
         holding.end("its client was closed").cancel()
-    else:
+    elif not isinstance(holding.native, native.Registration):
         _log.logger.warning(
             "nothing refers to %s, so it may stay held until the process exits. Use `with`, or "
             "close it",
@@ -158,7 +161,7 @@ class _Held(Closable, Generic[H]):
             raise create("invalid", "another block is using this object: acquire one of your own")
         if has_ended or holding is None:
             self._close().cancel()
-            kind = "lock" if isinstance(self, _Lock) else "lease"
+            kind = type(self._native).__name__.lower()
             raise create(self._ENDED, f"the {kind} is already lost or released: acquire it again")
 
     def _abort_entry(self) -> None:
@@ -179,6 +182,10 @@ class _Held(Closable, Generic[H]):
             self._ending = f"an earlier release has failed. {effect}"
             failure.add_note(effect)
 
+
+class _Losable(_Held[L]):
+    _native: L
+
     @operation
     def wait_lost(self, timeout: Duration | None = None) -> Call[bool]:
         """Wait until it can no longer be relied on, and return whether that is so.
@@ -188,12 +195,12 @@ class _Held(Closable, Generic[H]):
         return self._native.wait_lost(timeout)
 
 
-class _Lock(_Held[native.Lock]):
+class _Lock(_Losable[native.Lock]):
     _ENDED = "lock_lost"
 
     @property
     def token(self) -> int:
-        """The fencing token, which is higher than that of every earlier holder."""
+        """The fencing token, which is higher than that of every caller that was ahead in line."""
         return self._native.token
 
     @property
@@ -241,7 +248,7 @@ class AsyncLock(_Lock, Async):
         await self.close()
 
 
-class _Lease(_Held[native.Lease]):
+class _Lease(_Losable[native.Lease]):
     _ENDED = "lease_not_found"
 
     @property
@@ -256,3 +263,37 @@ class Lease(_Lease, Blocking):
 
 class AsyncLease(_Lease, Async):
     """A Lease for asyncio."""
+
+
+class _Registration(_Held[native.Registration]):
+    _ENDED = "closed"
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the key is this one's. It is not once it may have expired, or a newer has it."""
+        return self._native.is_registered()
+
+    @property
+    def error(self) -> Error | None:
+        """Why the latest attempt has failed. Only `cluster_replaced` ends the attempts."""
+        return self._native.error()
+
+    def set_healthy(self, is_healthy: bool) -> None:
+        """Remove the key while the service is not healthy, and put it back afterwards."""
+        self._native.set_healthy(is_healthy)
+
+    @operation
+    def wait_registered(self, timeout: Duration | None = None) -> Call[bool]:
+        """Wait until this registration has put its key, and return whether it has."""
+        return self._native.wait_registered(timeout)
+
+
+class Registration(_Registration, Blocking):
+    """A key that looks after itself, even if nothing refers to this object.
+
+    Closing it or exiting the process removes the key, unless a newer process has registered it.
+    """
+
+
+class AsyncRegistration(_Registration, Async):
+    """A Registration for asyncio."""

@@ -33,7 +33,7 @@ occupied: dict[object, Resources] = {}
 
 
 class _Exit:
-    """Releases the locks and stops the nodes when it is destroyed, after all modules."""
+    """Closes what is held and stops the nodes when it is destroyed, after all modules."""
 
     def __init__(self) -> None:
         self.call, self.seconds = _native.Call, EXIT_SECONDS

@@ -3,22 +3,23 @@
 use std::path::PathBuf;
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use kvstore::client::unstable::client_in_child;
 use kvstore::client::{
-    AsyncClient, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
-    CredentialFiles, Deadline, KeyRange, LeaseId, Options, Range, Revision, Sequence, WatchOptions,
-    WriteId,
+    AsyncClient, AsyncLock, ClientId, ClientName, ClusterTime, Comparison, Consistency, Credential,
+    CredentialFiles, Deadline, Error, KeyRange, LockMode, Options, Range, Revision, Sequence,
+    WatchOptions, WriteId,
 };
 use kvstore_protocol::address;
 use pyo3::prelude::*;
 
 use crate::call::Call;
 use crate::errors::{Failure, Result};
-use crate::handles::{Lease, Lock, Mirror};
+use crate::handles::{Lease, Lock, Mirror, Registration};
 use crate::owned::Owned;
 use crate::streams::{Items, Source};
-use crate::txn::{Txn, TxnResult};
+use crate::txn::{Op, Txn, TxnResult};
 use crate::update;
 use crate::values::{Data, KeyValue, Seconds};
 
@@ -56,6 +57,17 @@ impl Client {
         operation: impl FnOnce(AsyncClient) -> F,
     ) -> Result<Call> {
         Ok(Call::new(operation(self.rust()?)))
+    }
+
+    /// Returns the call that runs `acquire`, which waits for a lock until its deadline.
+    fn contend<F: Future<Output = std::result::Result<AsyncLock, Error>> + Send + 'static>(
+        &self,
+        wait: Option<Seconds>,
+        acquire: impl FnOnce(AsyncClient, Deadline) -> F,
+    ) -> Result<Call> {
+        let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
+        let (family, lock) = (self.family, acquire(self.rust()?, deadline.clone()));
+        Ok(Call::new(async move { Ok(Lock::new(lock.await?, family)) }).contending(deadline))
     }
 }
 
@@ -134,14 +146,36 @@ impl Client {
         self.call(|client| async move { Ok(client.get_pair(key).await?.value.map(KeyValue::from)) })
     }
 
-    fn put(&self, key: Data, value: Data, lease: Option<i64>) -> Result<Call> {
+    fn put(
+        &self,
+        key: Data,
+        value: Data,
+        lease: Option<i64>,
+        ttl: Option<Seconds>,
+    ) -> Result<Call> {
         self.call(|client| async move {
-            let reply = match lease {
-                Some(lease) => client.put_with_lease(key, value, LeaseId(lease)).await,
-                None => client.put(key, value).await,
+            let reply = match (lease, ttl) {
+                (None, None) => client.put(key, value).await?,
+                (None, Some(ttl)) => client.put_with_ttl(key, value, ttl.0).await?,
+                _ => client
+                    .txn(kvstore::client::Txn::default().then(Op::put(key, value, lease, ttl).0))
+                    .await?
+                    .map(drop),
             };
-            Ok(reply?.revision.0)
+            Ok(reply.revision.0)
         })
+    }
+
+    fn ttl(&self, key: Data) -> Result<Call> {
+        let seconds =
+            |left: Duration| if left == Duration::MAX { f64::INFINITY } else { left.as_secs_f64() };
+        self.call(|client| async move { Ok(client.ttl(key).await?.value.map(seconds)) })
+    }
+
+    fn set_ttl(&self, key: Data, ttl: Option<Seconds>) -> Result<Call> {
+        self.call(
+            |client| async move { Ok(client.set_ttl(key, ttl.map(|ttl| ttl.0)).await?.value) },
+        )
     }
 
     fn delete(&self, key: Data) -> Result<Call> {
@@ -156,10 +190,20 @@ impl Client {
         self.call(|client| async move { Ok(client.delete_all().await?.value) })
     }
 
-    fn cas(&self, key: Data, expected: Option<Data>, new: Data) -> Result<Call> {
+    fn cas(
+        &self,
+        key: Data,
+        expected: Option<Data>,
+        new: Data,
+        ttl: Option<Seconds>,
+    ) -> Result<Call> {
         self.call(|client| async move {
             let expected = expected.as_ref().map(Data::as_ref);
-            Ok(client.compare_and_set(key, expected, new).await?.value == Comparison::Set)
+            let reply = match ttl {
+                Some(ttl) => client.compare_and_set_with_ttl(key, expected, new, ttl.0).await,
+                None => client.compare_and_set(key, expected, new).await,
+            };
+            Ok(reply?.value == Comparison::Set)
         })
     }
 
@@ -218,6 +262,35 @@ impl Client {
         self.call(|client| async move { Ok(Lease::new(client.lease(ttl.0).await?, family)) })
     }
 
+    fn register(&self, key: Data, value: Data, ttl: Seconds) -> Result<Call> {
+        let family = self.family;
+        self.call(|client| async move {
+            Ok(Registration::new(client.register(key, value, ttl.0).await?, family))
+        })
+    }
+
+    #[pyo3(name = "lock")]
+    fn lock_with(
+        &self,
+        name: Data,
+        slots: Option<i64>,
+        shared: bool,
+        ttl: Seconds,
+        wait: Option<Seconds>,
+    ) -> Result<Call> {
+        let mode = match (slots, shared) {
+            (None, false) => LockMode::Exclusive,
+            (None, true) => LockMode::Shared,
+            (Some(slots), false) => LockMode::Slots(slots.clamp(0, u32::MAX.into()) as u32),
+            (Some(_), true) => {
+                return Err(Failure::invalid("a lock has slots or is shared: give only one"));
+            }
+        };
+        self.contend(wait, |client, deadline| async move {
+            client.lock_with(name, mode, ttl.0, &deadline).await
+        })
+    }
+
     fn campaign(
         &self,
         name: Data,
@@ -225,12 +298,9 @@ impl Client {
         ttl: Seconds,
         wait: Option<Seconds>,
     ) -> Result<Call> {
-        let deadline = wait.map_or_else(Deadline::never, |wait| Deadline::after(wait.0));
-        let (family, cancellation) = (self.family, deadline.clone());
-        let call = self.call(|client| async move {
-            Ok(Lock::new(client.campaign(name, value, ttl.0, &deadline).await?, family))
-        });
-        Ok(call?.contending(cancellation))
+        self.contend(wait, |client, deadline| async move {
+            client.campaign(name, value, ttl.0, &deadline).await
+        })
     }
 
     fn leader(&self, name: Data) -> Result<Call> {

@@ -1,4 +1,4 @@
-//! Locks, leases and mirrors. `kvstore._held` and `kvstore._handles` document them.
+//! Locks, leases, registrations and mirrors. `kvstore._held` and `kvstore._handles` document them.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use kvstore::client::unstable::mirror_in_child;
-use kvstore::client::{AsyncLease, AsyncLock, AsyncMirror, Error, Revision};
+use kvstore::client::{AsyncLease, AsyncLock, AsyncMirror, AsyncRegistration, Error, Revision};
 use pyo3::prelude::*;
 
 use crate::call::{Call, NONE};
@@ -149,6 +149,51 @@ impl Lease {
     fn close(&self) -> Result<Call> {
         let Some(lease) = self.held.take()?.map(Awaited::close) else { return Ok(Call::done()) };
         Ok(Call::new(async { Ok(lease.revoke().await.map(|()| NONE)?) }))
+    }
+}
+
+#[pyclass(frozen, module = "kvstore._native")]
+pub(crate) struct Registration {
+    held: Owned<Awaited<AsyncRegistration>>,
+    #[pyo3(get)]
+    family: u64,
+}
+
+impl Registration {
+    pub(crate) fn new(registration: AsyncRegistration, family: u64) -> Self {
+        Self { family, held: Owned::new(Awaited::new(registration)) }
+    }
+}
+
+#[pymethods]
+impl Registration {
+    fn has_ended(&self) -> Result<bool> {
+        Ok(self.held.lock()?.is_none())
+    }
+
+    fn is_registered(&self) -> Result<bool> {
+        Ok(self.held.lock()?.as_ref().is_some_and(|held| held.value.is_registered()))
+    }
+
+    fn error(&self) -> Result<Option<PyErr>> {
+        let error = self.held.lock()?.as_ref().and_then(|held| held.value.error());
+        Ok(error.map(|error| Failure::from(error).into()))
+    }
+
+    fn set_healthy(&self, is_healthy: bool) -> Result<()> {
+        self.held.lock()?.as_ref().ok_or_else(Failure::closed)?.value.set_healthy(is_healthy);
+        Ok(())
+    }
+
+    fn wait_registered(&self, timeout: Option<Seconds>) -> Result<Call> {
+        Ok(Awaited::wait(&mut *self.held.lock()?, Ok(false), |registration| async move {
+            Ok(registration.wait_registered(or_forever(timeout)).await)
+        }))
+    }
+
+    fn close(&self) -> Result<Call> {
+        let Some(held) = self.held.take()?.map(Awaited::close) else { return Ok(Call::done()) };
+        Ok(Call::new(async { Ok(held.close().await.map(|()| NONE)?) }))
     }
 }
 

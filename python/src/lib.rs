@@ -29,7 +29,7 @@ mod _native {
     use crate::{
         call::{Call, Wakeups},
         client::Client,
-        handles::{Lease, Lock, Mirror},
+        handles::{Lease, Lock, Mirror, Registration},
         logging::{enable_log, end_log, read_log},
         node::{Cluster, Node},
         streams::Items,

@@ -5,7 +5,7 @@ use kvstore_wire::layout::{take_whole, to_bytes};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::values::{Data, KeyValue, Reduced, pairs, reduce};
+use crate::values::{Data, KeyValue, Reduced, Seconds, pairs, reduce};
 
 /// A condition of a transaction. Its relation is "==", "!=", "<" or ">".
 #[pyclass(frozen, from_py_object, module = "kvstore")]
@@ -87,7 +87,7 @@ impl Compare {
 /// An operation in a transaction.
 #[pyclass(frozen, from_py_object, module = "kvstore")]
 #[derive(Clone)]
-pub(crate) struct Op(rust::Op);
+pub(crate) struct Op(pub(crate) rust::Op);
 
 #[pymethods]
 impl Op {
@@ -107,11 +107,12 @@ impl Op {
         Self(rust::Range::new(key.keys(prefix)).into())
     }
 
-    /// Set a key, which ends with the lease of that id if there is one. The result is None.
+    /// Set a key, which ends after `ttl`, or with the lease of that id. The result is None.
     #[staticmethod]
-    #[pyo3(signature = (key, value, *, lease=None))]
-    fn put(key: Data, value: Data, lease: Option<i64>) -> Self {
-        Self(rust::Put::new(key, value.0).with_lease(lease.map_or(LeaseId::NONE, LeaseId)).into())
+    #[pyo3(signature = (key, value, *, lease=None, ttl=None))]
+    pub(crate) fn put(key: Data, value: Data, lease: Option<i64>, ttl: Option<Seconds>) -> Self {
+        let put = rust::Put::new(key, value.0).with_lease(lease.map_or(LeaseId::NONE, LeaseId));
+        Self(if let Some(ttl) = ttl { put.with_ttl(ttl.0) } else { put }.into())
     }
 
     /// Delete a key, or all keys with a prefix. The result is the number of deleted keys.

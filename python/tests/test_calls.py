@@ -232,7 +232,7 @@ def test_both_clients_have_the_same_documented_calls() -> None:
         return {name: list(inspect.signature(method).parameters) for name, method in members}
 
     assert calls(Client) == calls(kvstore.AsyncClient)
-    assert calls(Client)["put"] == ["self", "key", "value", "lease"]
+    assert calls(Client)["put"] == ["self", "key", "value", "ttl", "lease"]
 
 
 def test_fixture_kills_the_leader(kvstore_cluster: Cluster) -> None:

@@ -37,6 +37,7 @@ def test_service(servers: Servers, client: Client, kind: list[str], preload: lis
         """Wait until the service has recovered. Return the job's worker, and the contenders."""
         client.put("config/greeting", greeting)
         wait_until(lambda: not former & {pair.key for pair in queue_of(client, "reporter")})
+        wait_until(lambda: list(client.scan("services/shop/")))
         wait_until(lambda: len(queue_of(client, "reporter")) == WORKERS)
         with ThreadPoolExecutor(8) as pool:
             wait_until(lambda: set(pool.map(visit, range(40))) == {greeting})
@@ -72,6 +73,7 @@ def test_service(servers: Servers, client: Client, kind: list[str], preload: lis
             os.killpg(master.pid, signal.SIGKILL)
     # The workers have left the queue at their exit, long before their leases could expire.
     assert queue_of(client, "reporter") == []
+    wait_until(lambda: not list(client.scan("services/shop/")))
     assert sorted(visits) == list(range(1, len(visits) + 1))
     values = [changes.events[0].value or b"" for changes in iter(lambda: reports.next(0), None)]
     tokens = [int(value.split()[1]) for value in values]

@@ -42,10 +42,12 @@
 //! | change one key by a function of its value | [`Client::update`], [`Client::try_update`] |
 //! | change several keys atomically | [`Client::txn`] |
 //! | import a configuration, or undo a change | [`Client::plan_import`], [`Client::plan_revert`], [`Client::plan_revert_to`], and then [`Client::replace`] |
+//! | let a key expire | [`Client::put_with_ttl`], [`Client::ttl`], [`Client::set_ttl`] |
+//! | announce a service | [`Client::register`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
 //! | keep a local copy of some keys current | [`Client::mirror`] |
-//! | let one process at a time do something | [`Client::lock`] |
+//! | let one process at a time do something, or a few | [`Client::lock`], [`Client::lock_with`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::leader`], [`Client::observe`] |
 //!
 //! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel.
@@ -126,14 +128,14 @@ pub use kvstore_protocol::client::{
 pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
 pub use kvstore_wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
-pub use self::blocking::{Client, Lease, Lock, Mirror, Observer, Scan, Watcher};
-pub use self::core::dispatcher::LockLoss;
+pub use self::blocking::{Client, Lease, Lock, Mirror, Observer, Registration, Scan, Watcher};
+pub use self::core::dispatcher::{LockLoss, LockMode};
 pub use self::core::{
     Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
 };
 pub use self::operations::{
-    AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher,
-    Backup, BackupError, BackupOptions, BackupProgress, ChangeLog, Comparison, Consistency,
-    Deadline, KeyChange, Member, MemberChange, MemberGoal, MemberRole, Members, MirrorSnapshot,
-    Options, PendingChange, Replacement, Update,
+    AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncRegistration, AsyncScan,
+    AsyncWatcher, Backup, BackupError, BackupOptions, BackupProgress, ChangeLog, Comparison,
+    Consistency, Deadline, KeyChange, Member, MemberChange, MemberGoal, MemberRole, Members,
+    MirrorSnapshot, Options, PendingChange, Replacement, Update,
 };

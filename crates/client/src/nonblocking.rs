@@ -23,7 +23,7 @@
 //! let mut driver = Driver::connect(&["127.0.0.1:9001".to_owned()], None, registration)?;
 //!
 //! driver.watch(KeyRange::prefix("config/"), WatchOptions::default(), None)?;
-//! let put = Operation::Put { key: "colour".into(), value: "blue".into() };
+//! let put = Operation::Put { key: "colour".into(), value: "blue".into(), ttl_ms: None };
 //! driver.write(clock.now(), clock.now() + Duration::from_secs(5), put, None)?;
 //! loop {
 //!     let due = driver.turn(clock.now());

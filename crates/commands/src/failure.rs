@@ -4,7 +4,7 @@ use std::io;
 
 use kvstore_cli::with_hint;
 use kvstore_client::{BackupError, Error, Rejection};
-use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::types::Revision;
 
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -35,14 +35,6 @@ pub(crate) enum Failure {
         /// The error of the request.
         error: Error,
     },
-    /// `put --ttl` granted its lease, but the outcome of the put is unknown.
-    #[error("{error}")]
-    LeasedPutUnknown {
-        /// The lease that a retry must name in order to be the same write.
-        lease: LeaseId,
-        /// The error of the put.
-        error: Error,
-    },
     /// The user has not agreed to the preview of `import` or `revert`, or to `history --forget`.
     #[error("nothing was changed, because the answer was not yes")]
     Declined,
@@ -59,9 +51,9 @@ pub(crate) enum Failure {
         with_hint(.error)
     )]
     Unfinished { applied: usize, total: usize, error: Error },
-    /// `lock --no-wait` or `--wait` found the lock with this name held.
-    #[error("the lock {0} is held, so the command was not run")]
-    LockHeld(String),
+    /// `lock --no-wait` or `--wait` found the lock with this name held, and must exit with `status`.
+    #[error("the lock {name} is held, so the command was not run")]
+    LockHeld { name: String, status: u8 },
     /// `lock` or `elect` could not rely on its lock any longer.
     #[error("lost the lock, {outcome}: {why}")]
     LockLost {
@@ -71,8 +63,8 @@ pub(crate) enum Failure {
         outcome: &'static str,
         why: String,
     },
-    /// A process, thread or signal handler for `lock` or `elect` could not be created.
-    #[error("cannot run the command under the lock: {0}")]
+    /// A process, thread or signal handler for a supervised command could not be created.
+    #[error("cannot supervise the command: {0}")]
     Supervision(io::Error),
     /// Too few members respond to commit a membership change.
     #[error(

@@ -1,37 +1,35 @@
 //! Applies log entries to the state machine, in one call or spread over several.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term,
 };
-use kvstore_protocol::client::users::{AuthError, Author, UserChange, UserCommand};
+use kvstore_protocol::client::users::{Author, UserCommand};
 use kvstore_protocol::client::{
-    Actor, Attribution, Command, Operation, Outcome, RequestError, RequestResult, StoreError,
-    StoreResult, Write,
+    Actor, Attribution, Command, Operation, Outcome, RequestError, RequestResult, Write,
 };
 use kvstore_wire::entry::{Configuration, Entry, Payload};
 
 use super::keyspace::{ARCHIVE_VERSION, Budget};
-use super::lease::Payer;
-use super::number::{self, NumberError};
 use super::sessions::{Receipt, Sender, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
-use super::users::Table;
 use super::{Applied, FORGET_VERSION, OperationCounts, StateMachine, Users, check_write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
 /// processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
-/// The approximate cost of renewing one lease, in bytes of data processed.
+/// The approximate cost of creating, renewing or removing one lease, in bytes of data processed.
 const LEASE_WORK_BYTES: u64 = 2 << 10;
 /// The approximate cost of adding or renewing one login token, in bytes of data processed.
 const TOKEN_WORK_BYTES: u64 = 8 << 10;
 /// An entry that needs more work than this, about a millisecond, is spread over several calls of
 /// `StateMachine::resume`.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
+/// The most leases that one `ExpireKeys` entry ends. Changing it needs a new cluster version.
+pub const MAX_EXPIRED_KEYS: usize = 2_048;
 
 /// An entry that is partly applied.
 #[derive(Clone)]
@@ -97,6 +95,12 @@ impl StateMachine {
                 self.attribute(unix_ms, |_| Actor::LeaseEnd);
                 self.expire_lease(index, timestamp, id, version)
             }
+            Command::ExpireKeys { before, unix_ms } => {
+                self.attribute(unix_ms, |_| Actor::LeaseEnd);
+                let expired = self.leases.expired_keys(before).take(MAX_EXPIRED_KEYS);
+                let plan = Plan::end_leases(&self.leases, expired);
+                self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::Done)))
+            }
             Command::Timestamp => {
                 self.advance(index, timestamp);
                 self.finish(Report::Known(Applied::Done))
@@ -141,7 +145,7 @@ impl StateMachine {
         version: LogIndex,
     ) -> Applied {
         let expired = self.leases.get(id).filter(|lease| lease.version == version).map(|_| id);
-        let plan = expired.map_or_default(|id| Plan::end_lease(&self.leases, id));
+        let plan = Plan::end_leases(&self.leases, expired);
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
 
@@ -235,7 +239,7 @@ impl StateMachine {
         assert!(!self.is_busy(), "the previous entry is still in progress");
         assert_eq!(index, self.index.next(), "entries must be applied in order");
         self.index = index;
-        self.ended_lease = None;
+        self.ended_leases.clear();
         // Never let the cluster time go back. Only a faulty leader sends a lower timestamp, but a
         // follower cannot always check that before it stores the entry.
         self.cluster_time = timestamp.max(self.cluster_time);
@@ -261,9 +265,9 @@ impl StateMachine {
         None
     }
 
-    /// Takes the id of the lease that the last entry has revoked or expired, if it has.
-    pub fn take_ended_lease(&mut self) -> Option<LeaseId> {
-        self.ended_lease.take()
+    /// Takes the ids of the renewed leases that the last entry has ended so far.
+    pub fn take_ended_leases(&mut self) -> Vec<LeaseId> {
+        std::mem::take(&mut self.ended_leases)
     }
 
     /// Takes the oldest revision that is needed to read the results of the last entry's
@@ -305,7 +309,9 @@ impl StateMachine {
         self.other_work_bytes += match &write.operation {
             Operation::Txn(txn) => txn::fixed_work_bytes(txn),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
-            add @ Operation::Add { .. } => self.estimate_write(add, 0),
+            reading @ (Operation::Add { .. } | Operation::SetTtl { .. }) => {
+                self.estimate_write(reading, 0)
+            }
             _ => 0,
         };
         // A write that is denied leaves no result in its session, so its client can retry it after
@@ -352,117 +358,6 @@ impl StateMachine {
         })
     }
 
-    /// Decides what `write`, which `account` has sent as `author`, would do if it is new.
-    fn plan(&self, account: Account, author: &Author, write: &Write) -> (Plan, Summary) {
-        let done = |step| (Plan::of(step), Summary::Done);
-        let unchanged = |summary| (Plan::default(), summary);
-        let put = |key: &Bytes, value: &Bytes, lease| {
-            done(Step::Put { key: key.clone(), value: value.clone(), lease })
-        };
-        let store = &self.keyspace.store;
-        match &write.operation {
-            Operation::Put { key, value } => put(key, value, LeaseId::NONE),
-            Operation::Delete { key } if store.pair(key).is_some() => {
-                done(Step::Delete(key.clone()))
-            }
-            Operation::CompareAndSet { key, expected, new } => {
-                let pair = store.pair(key);
-                let kept = pair.filter(|_| self.rules_version >= 6);
-                match pair.map(|pair| pair.value) {
-                    current if current == expected.as_deref() => {
-                        put(key, new, kept.map_or(LeaseId::NONE, |pair| pair.lease))
-                    }
-                    current => unchanged(Summary::mismatch(current)),
-                }
-            }
-            Operation::Add { key, amount, ttl_ms } => {
-                self.plan_addition(account, key, *amount, *ttl_ms).unwrap_or_else(unchanged)
-            }
-            Operation::Txn(txn) => {
-                Plan::txn(&self.keyspace, txn, &self.leases, self.hidden_before(author))
-            }
-            // Closing the writer's session never reports `NotFound`. If that session does not
-            // exist, the session check either opens it first or rejects this write.
-            Operation::CloseSession { client }
-                if *client == write.client || self.sessions.is_open(client) =>
-            {
-                done(Step::CloseSession(client.clone()))
-            }
-            Operation::Delete { .. } | Operation::CloseSession { .. } => {
-                unchanged(Summary::NotFound)
-            }
-            &Operation::GrantLease { id, ttl_ms, caller, caller_address } => {
-                let payer = Payer { account, caller, caller_address };
-                match self.plan_grant(id, ttl_ms, payer) {
-                    Ok((id, plan)) => (plan, Summary::LeaseGranted { id, ttl_ms }),
-                    Err(error) => unchanged(Summary::Failed(error)),
-                }
-            }
-            Operation::RevokeLease { id, held_key } if self.leases.contains(*id) => {
-                let is_held = |key: &Bytes| store.pair(key).is_some_and(|pair| pair.lease == *id);
-                let is_lost = held_key.as_ref().is_some_and(|key| !is_held(key));
-                let summary = if is_lost { Summary::NotFound } else { Summary::Done };
-                (Plan::end_lease(&self.leases, *id), summary)
-            }
-            &Operation::RevokeLease { id, .. } => {
-                unchanged(Summary::Failed(StoreError::LeaseNotFound(id)))
-            }
-            Operation::ChangeUsers(change) => match self.changed_users(change) {
-                Ok(table) => done(Step::SetUsers(Arc::new(table))),
-                Err(error) => unchanged(Summary::Failed(StoreError::Auth(error))),
-            },
-            Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
-            Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
-            Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
-            Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(Some(*max_age_ms))),
-            Operation::SetAutomaticHistory => done(Step::SetHistoryAge(None)),
-            Operation::ForgetHistory => done(Step::ForgetHistory),
-        }
-    }
-
-    fn changed_users(&self, change: &UserChange) -> Result<Table, AuthError> {
-        let is_news = self.rules_version >= ARCHIVE_VERSION && !self.users.is_unchanged_by(change);
-        self.users.table.changed(change, is_news.then(|| self.revision()))
-    }
-
-    /// Plans the grant of a lease, and returns its id, which is `id` unless that is
-    /// [`LeaseId::NONE`].
-    fn plan_grant(&self, id: LeaseId, ttl_ms: u64, payer: Payer) -> StoreResult<(LeaseId, Plan)> {
-        self.leases.check_capacity(payer, self.max_leases_in_quota())?;
-        let id = self.leases.new_id(id, self.cluster, self.index)?;
-        Ok((id, Plan::of(Step::GrantLease { id, ttl_ms, payer })))
-    }
-
-    /// Plans an [`Operation::Add`], or returns why it changes nothing.
-    fn plan_addition(
-        &self,
-        account: Account,
-        key: &Bytes,
-        amount: i64,
-        ttl_ms: Option<u64>,
-    ) -> Result<(Plan, Summary), Summary> {
-        let pair = self.keyspace.store.pair(key);
-        let value = pair.map_or(&b"0"[..], |pair| pair.value);
-        if self.rules_version < 6 && value.last().is_some_and(u8::is_ascii_whitespace) {
-            return Err(Summary::NotANumber);
-        }
-        let sum = match number::parse(value) {
-            Ok(number) => number.checked_add(amount).ok_or(Summary::Overflow)?,
-            Err(NumberError::Syntax) => return Err(Summary::NotANumber),
-            Err(NumberError::Overflow) => return Err(Summary::Overflow),
-        };
-        let (lease, mut plan) = match (pair, ttl_ms) {
-            (Some(pair), _) => (pair.lease, Plan::default()),
-            (None, None) => (LeaseId::NONE, Plan::default()),
-            (None, Some(ttl_ms)) => {
-                let payer = Payer { account, ..Payer::default() };
-                self.plan_grant(LeaseId::NONE, ttl_ms, payer).map_err(Summary::Failed)?
-            }
-        };
-        plan.steps.push(Step::Put { key: key.clone(), value: sum.to_string().into(), lease });
-        Ok((plan, Summary::Sum(sum)))
-    }
-
     /// Advances to the next entry and calls `begin`. If `begin` returns `Err`, the plan does not
     /// run, and the value in `Err` is the entry's result. Otherwise performs the plan, or its first
     /// part if it is large.
@@ -481,8 +376,10 @@ impl StateMachine {
             Ok(report) => report,
             Err(applied) => return applied,
         };
-        if let Some(&Step::DeleteLeased(id)) = plan.steps.first() {
-            self.operations += OperationCounts::of_lease_end(self.leases.key_count(id));
+        for step in &plan.steps {
+            if let &Step::DeleteLeased(id) = step {
+                self.operations += OperationCounts::of_lease_end(self.leases.key_count(id));
+            }
         }
         let mut done = 0;
         let work_bytes = if digest.is_some() { MAX_IMMEDIATE_WORK_BYTES } else { u64::MAX };
@@ -499,7 +396,7 @@ impl StateMachine {
     fn perform_steps(&mut self, plan: &Plan, done: &mut usize, work_bytes: u64) -> bool {
         let end = self.work_bytes().saturating_add(work_bytes);
         while let Some(step) = plan.steps.get(*done) {
-            if self.perform(step) {
+            if self.perform(step, &plan.needed_leases) {
                 *done += 1;
             }
             if self.work_bytes() >= end {
@@ -510,28 +407,32 @@ impl StateMachine {
     }
 
     /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is
-    /// complete.
-    fn perform(&mut self, step: &Step) -> bool {
+    /// complete. The key leases in `needed` stay even if they lose their last key.
+    fn perform(&mut self, step: &Step, needed: &BTreeSet<LeaseId>) -> bool {
         match step {
-            Step::Put { key, value, lease } => self.put_key(key, value, *lease),
-            Step::Delete(key) => return self.delete_some(key, 1, None),
+            Step::Put { key, value, lease } => {
+                let previous = self.keyspace.put(self.cluster_time, key, value, *lease);
+                if previous != *lease {
+                    self.detach(previous, key, 1, needed);
+                    self.leases.attach(*lease, key);
+                }
+            }
+            Step::Delete(key) => return self.delete_some(key, 1, None, needed),
             Step::DeleteAll(span) => {
                 let store = &self.keyspace.store;
                 let first = store.within(span).next().expect("the span has a key").key.to_vec();
-                return self.delete_some(&first, store.count(span), None);
+                return self.delete_some(&first, store.count(span), None, needed);
             }
             &Step::DeleteLeased(id) => {
                 let first = self.leases.keys(id).next().expect("the lease has a key").clone();
-                return self.delete_some(&first, self.leases.key_count(id), Some(id));
+                return self.delete_some(&first, self.leases.key_count(id), Some(id), needed);
             }
-            Step::GrantLease { id, ttl_ms, payer } => {
-                self.leases.grant(*id, *ttl_ms, *payer, self.index, self.cluster_time)
+            &Step::GrantLease(lease) => {
+                self.other_work_bytes += LEASE_WORK_BYTES;
+                self.leases.grant(lease, self.index, self.cluster_time);
             }
             Step::SetUsers(table) => self.users.set_table(Arc::clone(table)),
-            &Step::RemoveLease(id) => {
-                self.leases.remove(id);
-                self.ended_lease = Some(id);
-            }
+            &Step::RemoveLease(id) => self.remove_lease(id),
             Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
             Step::Compact(revision) => {
                 self.keyspace.history.compact(*revision);
@@ -552,17 +453,35 @@ impl StateMachine {
         true
     }
 
-    fn put_key(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
-        let previous = self.keyspace.put(self.cluster_time, key, value, lease);
-        if previous != lease {
-            self.leases.detach(previous, key, 1);
-            self.leases.attach(lease, key);
+    /// Detaches `count` consecutive keys from `lease`, starting with `first`. Ends a key lease that
+    /// has no key left, unless it is `needed`.
+    fn detach(&mut self, lease: LeaseId, first: &[u8], count: usize, needed: &BTreeSet<LeaseId>) {
+        self.leases.detach(lease, first, count);
+        if lease != LeaseId::NONE
+            && self.leases.is_key_lease(lease)
+            && self.leases.keys(lease).next().is_none()
+            && !needed.contains(&lease)
+        {
+            self.other_work_bytes += LEASE_WORK_BYTES;
+            self.remove_lease(lease);
+        }
+    }
+
+    fn remove_lease(&mut self, id: LeaseId) {
+        if self.leases.remove(id) {
+            self.ended_leases.push(id);
         }
     }
 
     /// Deletes some of the `count` keys from `first` onwards. If `lease` is given, only its keys
     /// count. Returns whether it has deleted them all.
-    fn delete_some(&mut self, first: &[u8], mut count: usize, lease: Option<LeaseId>) -> bool {
+    fn delete_some(
+        &mut self,
+        first: &[u8],
+        mut count: usize,
+        lease: Option<LeaseId>,
+        needed: &BTreeSet<LeaseId>,
+    ) -> bool {
         // Consecutive keys of one lease are detached together, which is several times as fast.
         let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
         self.keyspace.delete_some(self.cluster_time, first, count, lease, |pair| {
@@ -574,7 +493,7 @@ impl StateMachine {
             }
         });
         for (lease, first, length) in runs {
-            self.leases.detach(lease, &first, length);
+            self.detach(lease, &first, length, needed);
         }
         count == 0
     }

@@ -6,7 +6,7 @@ use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, M
 use kvstore_wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thiserror::Error;
 
-use super::lease::Payer;
+use super::lease::{NewLease, Payer};
 use super::sessions::Sessions;
 use super::store::Pair;
 use super::{SessionLimits, StateMachine};
@@ -61,6 +61,16 @@ impl StateBuilder {
     /// # Errors
     /// Fails if the TTL is out of range, or the id is 0 or in use.
     pub fn add_lease(&mut self, id: LeaseId, ttl_ms: u64) -> Result<(), BuildError> {
+        self.add_lease_for(0, id, ttl_ms)
+    }
+
+    /// Adds a lease that a node has made for the key with `key_hash`, unless that is 0.
+    pub(crate) fn add_lease_for(
+        &mut self,
+        key_hash: u64,
+        id: LeaseId,
+        ttl_ms: u64,
+    ) -> Result<(), BuildError> {
         let leases = &mut self.0.leases;
         if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(&ttl_ms) {
             return Err(BuildError::Ttl(ttl_ms));
@@ -68,7 +78,8 @@ impl StateBuilder {
         if id == LeaseId::NONE || leases.contains(id) {
             return Err(BuildError::Contradiction("its id is 0 or is used twice"));
         }
-        leases.grant(id, ttl_ms, Payer::default(), LogIndex::ZERO, self.0.cluster_time);
+        let lease = NewLease { id, ttl_ms, payer: Payer::default(), key_hash };
+        leases.grant(lease, LogIndex::ZERO, self.0.cluster_time);
         Ok(())
     }
 
@@ -105,7 +116,7 @@ impl StateBuilder {
     /// leases, so that clients can still create new leases.
     #[must_use]
     pub fn finish(mut self) -> StateMachine {
-        self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64);
+        self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.count_granted());
         self.0
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kvstore_core::types::{ClientId, Sequence};
+use kvstore_core::types::{ClientId, LeaseId, Sequence};
 use kvstore_protocol::client::{
     KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd,
     RequestError, RequestResult, StoreError, StoreResult, Txn, Write,
@@ -40,6 +40,7 @@ pub fn check_write(write: &Write) -> RequestResult {
         Some(bytes) => check_size("key", bytes, MAX_KEY_BYTES)?,
         None => {}
     }
+    check_ttl(write.operation.ttl_ms())?;
     match &write.operation {
         Operation::Put { value, .. } => check_size("value", value.len(), MAX_VALUE_BYTES),
         Operation::CompareAndSet { expected, new, .. } => {
@@ -52,13 +53,9 @@ pub fn check_write(write: &Write) -> RequestResult {
         {
             malformed("a named session cannot close itself: close it using a different client id")
         }
-        Operation::GrantLease { ttl_ms, .. } | Operation::Add { ttl_ms: Some(ttl_ms), .. }
-            if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) =>
-        {
-            Err(RequestError::Store(StoreError::TtlOutOfRange))
-        }
         Operation::Delete { .. }
         | Operation::Add { .. }
+        | Operation::SetTtl { .. }
         | Operation::ChangeUsers(_)
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
@@ -104,6 +101,13 @@ fn check_keys(keys: &KeyRange) -> RequestResult {
     }
 }
 
+fn check_ttl(ttl_ms: Option<u64>) -> RequestResult {
+    if ttl_ms.is_some_and(|ttl_ms| !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(&ttl_ms)) {
+        return Err(RequestError::Store(StoreError::TtlOutOfRange));
+    }
+    Ok(())
+}
+
 fn check_size(what: &str, bytes: usize, limit: usize) -> RequestResult {
     if bytes > limit {
         return Err(RequestError::TooLarge(format!(
@@ -142,6 +146,11 @@ impl<'a> Writes<'a> {
                 Op::Range(range) => check_keys(&range.keys)?,
                 Op::Put(put) => {
                     check_keys(&KeyRange::key(put.key.clone()))?;
+                    check_ttl(put.ttl_ms)?;
+                    if put.ttl_ms.is_some() && put.lease != Some(LeaseId::NONE) {
+                        let message = "a put has both a lease and a TTL: give only one";
+                        return Err(RequestError::Malformed(message.into()));
+                    }
                     writes.add(&[&put.key[..]], Vec::new())?;
                 }
                 Op::Delete(delete) => {

@@ -20,7 +20,7 @@ use super::inspection::PAGE_WORK_BYTES;
 use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair, Store};
 use super::txn::{compared_bytes, fixed_work_bytes};
-use super::{History, StateMachine};
+use super::{History, LeaseRecord, StateMachine};
 
 /// One estimate reads the sizes of at most this many key-value pairs. Beyond that, it takes
 /// samples.
@@ -40,8 +40,8 @@ impl StateMachine {
     pub fn estimate_write(&self, operation: &Operation, new_keys: u64) -> u64 {
         match operation {
             Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
-            // A long value is examined in full if it consists of digits.
-            Operation::Add { key, .. } => {
+            // A long value is examined in full if it consists of digits, and copied for a new TTL.
+            Operation::Add { key, .. } | Operation::SetTtl { key, .. } => {
                 self.keyspace.store.pair(key).map_or(0, |pair| pair.value.len() as u64)
             }
             Operation::RevokeLease { id, .. } => self.estimate_lease_end(*id),
@@ -83,7 +83,7 @@ impl StateMachine {
             Subject::Leases if self.users.is_enabled() => {
                 self.leases.len() as u64 * EXAMINED_KEY_BYTES
             }
-            Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
+            Subject::Leases => (self.leases.len() * size_of::<LeaseRecord>()) as u64,
             Subject::Inspection(..) | Subject::Log(_) => {
                 PAGE_WORK_BYTES + self.history_search_bytes()
             }

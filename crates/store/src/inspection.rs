@@ -8,7 +8,8 @@ use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::prefix::first_level;
 use kvstore_protocol::client::users::{Author, ROOT};
 use kvstore_protocol::client::{
-    LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
+    LeaseOrigin, LeasedKey, LeasedKeysPage, SHORT_VALUE_BYTES, SegmentUsage, SpaceUsage,
+    UsageCursor, UsagePage, quota,
 };
 
 use super::StateMachine;
@@ -126,6 +127,11 @@ impl StateMachine {
                 is_proxied: lease.payer.caller != Caller::NONE,
                 user: user.map(|name| (*name).to_owned()),
                 origin: LeaseOrigin::Unknown,
+                is_key_lease: lease.is_key_lease(),
+                short_value: match pair.value.len() {
+                    0..=SHORT_VALUE_BYTES => Bytes::copy_from_slice(pair.value),
+                    _ => Bytes::new(),
+                },
             });
         }
         *work_bytes += page_bytes;

@@ -61,9 +61,11 @@ mod snapshot;
 mod store;
 mod txn;
 mod users;
+mod write_plan;
 
 use std::fmt;
 
+pub use apply::MAX_EXPIRED_KEYS;
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
 use bytes::Bytes;
@@ -73,6 +75,7 @@ pub use etcd_snapshot::{
 };
 use keyspace::{ARCHIVE_VERSION, Budget, Keyspace};
 pub use keyspace::{Candidate, Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
@@ -98,6 +101,8 @@ const STATE_DOMAIN: u64 = 5;
 const FIRST_RULES_VERSION: u32 = 6;
 /// The first cluster version in which forgetting the history extends to cached results and files.
 const FORGET_VERSION: u32 = 7;
+/// The first cluster version in which the node makes leases for the TTLs of keys.
+const KEY_LEASE_VERSION: u32 = 7;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +128,7 @@ pub enum Applied {
     /// An `ExpireLease` entry has ended this lease. `None` if the lease no longer existed, or had
     /// been renewed or granted again since the proposal.
     LeaseExpired(Option<LeaseId>),
-    /// A `SetStorageLimits` or a `Timestamp` entry was applied.
+    /// A `SetStorageLimits`, `ExpireKeys` or `Timestamp` entry was applied.
     Done,
     /// The entry changes too many keys for one call. [`StateMachine::resume`] continues it.
     InProgress,
@@ -170,8 +175,8 @@ pub struct StateMachine {
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_revision_of_results`].
     revision_of_results: Option<Revision>,
-    /// See [`StateMachine::take_ended_lease`].
-    ended_lease: Option<LeaseId>,
+    /// See [`StateMachine::take_ended_leases`].
+    ended_leases: Vec<LeaseId>,
     /// See [`StateMachine::take_operations`].
     operations: OperationCounts,
 }
@@ -196,7 +201,7 @@ impl StateMachine {
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
-            ended_lease: None,
+            ended_leases: Vec::new(),
             operations: OperationCounts::default(),
         }
     }
@@ -218,8 +223,8 @@ impl StateMachine {
         assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
         self.users.tokens = Default::default();
-        self.leases.restart(self.cluster_time);
         self.adopt(configuration);
+        self.leases.restart(self.cluster_time, self.rules_version >= KEY_LEASE_VERSION);
         self.forgotten_at = LogIndex(0);
         self.users.entitle_all((self.rules_version >= ARCHIVE_VERSION).then_some(revision));
         // The snapshots of an older cluster version cannot hold this setting.
@@ -287,6 +292,12 @@ impl StateMachine {
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         Some(self.readable().store.pair(key)?.owned_value())
+    }
+
+    /// Returns the lease of `key`, which is [`LeaseId::NONE`] for a permanent key, or `None` if the
+    /// key does not exist.
+    pub fn lease_of(&self, key: &[u8]) -> Option<LeaseId> {
+        Some(self.readable().store.pair(key)?.lease)
     }
 
     /// Returns the first page of `range`, with the exact number of keys in the whole range.
@@ -401,8 +412,7 @@ impl StateMachine {
                 "the read contains a put or delete: send it as a write".into(),
             ));
         }
-        let (plan, summary) =
-            Plan::txn(self.readable(), txn, &self.leases, self.hidden_before(author));
+        let (plan, summary) = Plan::txn(self, Account::ANONYMOUS, txn, self.hidden_before(author));
         *work_bytes += plan.budget.work_bytes();
         let trace = match summary {
             Summary::Txn { trace, .. } => trace,

@@ -37,7 +37,8 @@ impl OperationCounts {
         let none = Self::default();
         match (operation, outcome) {
             (_, Outcome::Failed(_)) => none,
-            (Operation::Put { .. }, _) | (_, Outcome::Sum(_)) => Self { puts: 1, ..none },
+            (Operation::Put { .. } | Operation::SetTtl { .. }, Outcome::Done)
+            | (_, Outcome::Sum(_)) => Self { puts: 1, ..none },
             (Operation::Delete { .. }, _) => Self { deletes: 1, ..none },
             (Operation::CompareAndSet { .. }, _) => {
                 Self { compares: 1, puts: u64::from(*outcome == Outcome::Done), ..none }

@@ -5,6 +5,8 @@
 //! A write that does not grow the live data is never rejected, even if the quota has been lowered
 //! below that data.
 
+use std::collections::BTreeSet;
+
 use kvstore_protocol::client::{StorageLimits, StoreError, StoreResult, quota};
 use kvstore_wire::USUAL_FRAME_BYTES;
 
@@ -75,7 +77,7 @@ impl StateMachine {
             .min(self.storage_limits.history_bytes)
     }
 
-    /// Returns the number of leases that fit in half of the quota. With more leases, even deleting
+    /// Returns the number of granted leases that fit in half of the quota. With more leases, even deleting
     /// every key might not make space for writes.
     pub(super) fn max_leases_in_quota(&self) -> u64 {
         self.quota_bytes() / 2 / LEASE_BYTES
@@ -85,7 +87,7 @@ impl StateMachine {
     pub(super) fn check_quota(&self, plan: &Plan) -> StoreResult {
         let added = plan.steps.iter().map(|step| match step {
             Step::Put { key, value, lease } => quota::pair_bytes(key, value, *lease),
-            Step::GrantLease { .. } => LEASE_BYTES,
+            Step::GrantLease(_) => LEASE_BYTES,
             _ => 0,
         });
         let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_bytes());
@@ -94,12 +96,17 @@ impl StateMachine {
         }
         // Check whether the plan frees enough by replacing or deleting keys. The search stops once
         // it has found enough, so its cost depends on the puts and not on the size of a delete.
+        let kept_leases = BTreeSet::from_iter(plan.steps.iter().filter_map(|step| match step {
+            Step::Put { lease, .. } => Some(*lease),
+            _ => None,
+        }));
         let mut suffices = |freed: Pair<'_>| {
-            missing_bytes = missing_bytes.saturating_sub(quota::pair_bytes(
-                freed.key,
-                freed.value,
-                freed.lease,
-            ));
+            let ends_lease = self.leases.is_key_lease(freed.lease)
+                && self.leases.key_count(freed.lease) == 1
+                && !kept_leases.contains(&freed.lease);
+            let lease_bytes = if ends_lease { LEASE_BYTES } else { 0 };
+            let pair_bytes = quota::pair_bytes(freed.key, freed.value, freed.lease);
+            missing_bytes = missing_bytes.saturating_sub(pair_bytes + lease_bytes);
             missing_bytes == 0
         };
         let store = &self.keyspace.store;

@@ -19,7 +19,7 @@
 //!                     | new stored pair, if any
 //!   type 7   lease    id i64 | TTL u64 (ms) | version u64 | is renewed u8
 //!                     | deadline, or term of the renewal u64 | account u64 | client u64
-//!                     | connection u64 | option caller's address
+//!                     | connection u64 | option caller's address | for a key lease: hash of its key u64
 //!   type 8   limits   quota u64 | further limit on the history u64 | and on the live data u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
 //!                     | if it has an attribution: time of day u64 | number of its actor u32

@@ -5,12 +5,14 @@
 //! returns the error to send to the client. [`Place`](crate::replica::requests::Place) lists where
 //! it can wait.
 
+use bytes::Bytes;
 use kvstore_core::time::Instant;
+use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Revocation};
 use kvstore_protocol::client::{
-    ExportStep, Operation, RenewalResult, RequestBody, RequestError, RequestResult, ResponseBody,
-    UnresponsiveLeader,
+    ExportStep, LeaseInfo, Operation, RenewalResult, RequestBody, RequestError, RequestResult,
+    ResponseBody, UnresponsiveLeader,
 };
 use kvstore_raft::Waiting;
 use kvstore_timer_wheel::TimerKey;
@@ -49,6 +51,11 @@ impl Replica {
             Some(Denial::Redirect) => return Err(self.not_leader()),
             Some(Denial::NoCluster) => return Err(RequestError::NoCluster(String::new())),
             Some(Denial::Wait) | None => {}
+        }
+        if pending.request.options.login.is_some() && !self.authorizer().is_open() {
+            // Another node may know the users, so let the client try that one.
+            self.authorizer().check_users_are_known().map_err(|_| RequestError::NoLeader)?;
+            return self.authentication.passwords.push(pending);
         }
         if let Some(leader) = relay_target {
             // The leader checks the user, but it may have been started without the root password
@@ -217,17 +224,12 @@ impl Replica {
                 }
                 ResponseBody::LeasesRenewed(vec![RenewalResult::Skipped; ids.len()])
             }
-            R::LeaseInfo { id, ref keys_from } => {
-                let time = self.cluster_time(now);
-                leases::lease_info(
-                    self.state.leases(),
-                    &self.leases.local,
-                    id,
-                    keys_from.clone(),
-                    time,
-                    work_bytes,
-                )
-            }
+            R::LeaseInfo { id, keys_from } => self.lease_info(now, id, keys_from, work_bytes),
+            R::LeaseOf { key } => match self.state.lease_of(&key) {
+                None => ResponseBody::Lease(None),
+                Some(id @ LeaseId::NONE) => ResponseBody::Lease(Some(LeaseInfo::new(id, 0, 0))),
+                Some(id) => self.lease_info(now, id, None, work_bytes),
+            },
             R::ListLeases => {
                 *work_bytes += pending.work_bytes;
                 leases::list_leases(self.state.leases())
@@ -261,6 +263,17 @@ impl Replica {
             R::Users(ref query) => ResponseBody::Users(self.authorizer().report(&pending, query)?),
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
+    }
+
+    fn lease_info(
+        &self,
+        now: Instant,
+        id: LeaseId,
+        keys_from: Option<Bytes>,
+        work_bytes: &mut u64,
+    ) -> ResponseBody {
+        let (leases, time) = (self.state.leases(), self.cluster_time(now));
+        leases::lease_info(leases, &self.leases.local, id, keys_from, time, work_bytes)
     }
 
     /// Returns whether this follower knows a better leader than the one that the client reported as
@@ -320,6 +333,7 @@ fn needs(body: &RequestBody, timing: Timing, permission: Permission) -> bool {
             Operation::Txn(_)
                 | Operation::CompareAndSet { .. }
                 | Operation::Add { .. }
+                | Operation::SetTtl { .. }
                 | Operation::Delete { .. }
         ),
         // The operator needs these to log in and to repair the cluster.

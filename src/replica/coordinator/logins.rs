@@ -121,8 +121,19 @@ impl Replica {
         }
     }
 
+    /// Returns the user `name`, whose password has matched `hash`. Fails if the users have changed
+    /// during that check.
+    fn author_with(&self, name: String, hash: &Secret) -> RequestResult<Author> {
+        self.authorizer().check_users_are_known()?;
+        if self.state.users().hash_of(&name) != Some(hash) {
+            return Err(AuthError::WrongPassword.into());
+        }
+        Ok(Author::Name(name))
+    }
+
     /// Completes a request whose password work has succeeded. For a login, proposes its token.
-    /// Otherwise serves the journal or an export, or responds with the hash of a new password.
+    /// Otherwise serves a stale read, the journal or an export, or responds with the hash of a new
+    /// password.
     fn on_password_matched(
         &mut self,
         now: Instant,
@@ -130,15 +141,16 @@ impl Replica {
         hash: Secret,
     ) -> RequestResult {
         let waiter = pending.waiter();
+        if let Some(login) = pending.request.options.login.take() {
+            pending.author = self.author_with(login.name, &hash)?;
+            self.authentication.identify(&mut pending, self.state.users());
+            self.serve(now, pending);
+            return Ok(());
+        }
         if let RequestBody::Journal(JournalRequest::ReadAs { name, .. })
         | RequestBody::ExportAs { name, .. } = &pending.request.body
         {
-            // The users may have changed while the password was being checked.
-            self.authorizer().check_users_are_known()?;
-            if self.state.users().hash_of(name) != Some(&hash) {
-                return Err(AuthError::WrongPassword.into());
-            }
-            pending.author = Author::Name(name.clone());
+            pending.author = self.author_with(name.clone(), &hash)?;
             if let Err(error) = self.state.require_root(&pending.author) {
                 self.respond(waiter, self.authorizer().rejection(&pending, error.into()));
                 return Ok(());

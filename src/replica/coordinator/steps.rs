@@ -170,14 +170,14 @@ impl Replica {
                     self.requests.writes.on_applying(&command);
                     self.apply_command(now, index, entry.timestamp, command)
                 };
+                for id in self.state.take_ended_leases() {
+                    self.leases.local.remove(id);
+                }
                 if applied == Applied::InProgress {
                     return;
                 }
                 if let Some(revision) = self.state.take_revision_of_results() {
                     self.retention.hold_for_page(now, revision);
-                }
-                if let Some(id) = self.state.take_ended_lease() {
-                    self.leases.local.remove(id);
                 }
                 self.observations.counters.operations += self.state.take_operations();
                 self.on_command_applied(index, entry.term, applied);

@@ -14,7 +14,7 @@ use kvstore_store::Leases;
 /// Returns the command with which the leader of `term` raises the limit to the most leases that can
 /// be listed. Returns `None` if the limit is not the default, or if less than half of it is used.
 pub(super) fn raise(leases: &Leases, timestamp: ClusterTime, term: Term) -> Option<Command> {
-    if leases.limit() != DEFAULT_MAX_LEASES || (leases.len() as u64) < DEFAULT_MAX_LEASES / 2 {
+    if leases.limit() != DEFAULT_MAX_LEASES || leases.count_granted() < DEFAULT_MAX_LEASES / 2 {
         return None;
     }
     let write = Write {

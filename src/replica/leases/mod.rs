@@ -44,7 +44,7 @@ use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
 use kvstore_protocol::client::Command;
 use kvstore_raft::{Priority, Raft};
-use kvstore_store::{Leases, StateMachine};
+use kvstore_store::{Leases, MAX_EXPIRED_KEYS, StateMachine};
 use local_deadlines::LocalDeadlines;
 use outages::Outages;
 pub(super) use reads::{lease_info, list_leases};
@@ -152,8 +152,8 @@ impl LeaseKeeper {
         space.on_lease_entries(raft.log().uncommitted_bytes() - before);
     }
 
-    /// Returns the expiries of at most `limit` leases whose deadline is before `cutoff`. The caller
-    /// must propose them.
+    /// Returns the expiries of at most `limit` leases whose deadline is before `cutoff`, and those
+    /// of about as many keys. The caller must propose them.
     fn take_expiries(
         &mut self,
         cutoff: ClusterTime,
@@ -178,7 +178,9 @@ impl LeaseKeeper {
             let version = leases.get(id).expect("a deadline has a lease").version;
             Command::ExpireLease { id, version, unix_ms }
         };
-        ids.into_iter().map(expiry).collect()
+        let keys = leases.expired_keys(cutoff).take(limit).step_by(MAX_EXPIRED_KEYS);
+        let keys = keys.map(|_| Command::ExpireKeys { before: cutoff, unix_ms });
+        ids.into_iter().map(expiry).chain(keys).collect()
     }
 
     /// Returns when the event loop must wake up to propose an expiry or a timestamp, or `None` if

@@ -1,4 +1,4 @@
-//! The responses to `LeaseInfo` and `ListLeases`.
+//! The responses to `LeaseInfo`, `LeaseOf` and `ListLeases`.
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LeaseId};
@@ -38,15 +38,17 @@ pub(crate) fn lease_info(
     ResponseBody::Lease(Some(info))
 }
 
-/// Lists the ids of all leases. They can exceed one response only if the operator has raised the
-/// limit on their number.
+/// Lists the ids of the granted leases. They can exceed one response only if the operator has raised
+/// the limit on their number.
 pub(crate) fn list_leases(leases: &Leases) -> ResponseBody {
-    if leases.len() as u64 > MAX_LISTED_LEASES {
-        let message =
-            format!("the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes", leases.len());
+    if leases.count_granted() > MAX_LISTED_LEASES {
+        let message = format!(
+            "the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes",
+            leases.count_granted()
+        );
         return ResponseBody::Error(RequestError::TooLarge(message));
     }
-    ResponseBody::Leases(leases.ids().collect())
+    ResponseBody::Leases(leases.granted_ids().collect())
 }
 
 #[cfg(test)]

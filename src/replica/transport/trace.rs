@@ -51,7 +51,7 @@ impl Trace {
 pub(crate) fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
     Some(match subject {
         Subject::Write(write) => match &write.operation {
-            Operation::Put { key, .. } => ("put", key),
+            Operation::Put { key, .. } | Operation::SetTtl { key, .. } => ("put", key),
             Operation::Delete { key } => ("delete", key),
             Operation::CompareAndSet { key, .. } => ("cas", key),
             Operation::Add { key, .. } => ("add", key),

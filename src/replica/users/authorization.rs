@@ -9,7 +9,7 @@
 //! | an open watch | after each change of the users, before any further event |
 //! | any other request for the leader | on arrival, once inherited user changes are applied |
 //! | a batch of renewals | likewise, but separately for each lease |
-//! | a read of the journal, or an export, with a password | after bcrypt, against the applied users |
+//! | a stale read, the journal or an export, with a password | after bcrypt, against the applied users |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A

@@ -236,7 +236,7 @@ fn caller_of(pending: &PendingRequest) -> Caller {
         RequestBody::LogIn { caller, .. }
         | RequestBody::ExportAs { caller, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => caller,
-        _ => Caller::NONE,
+        _ => pending.request.options.login.as_ref().map_or(Caller::NONE, |login| login.caller),
     }
 }
 
@@ -249,6 +249,9 @@ fn parts_of(pending: &PendingRequest) -> (&str, &Secret, Option<u128>) {
             (name, password, None)
         }
         RequestBody::HashPassword { name, password, salt } => (name, password, Some(*salt)),
+        _ if let Some(login) = &pending.request.options.login => {
+            (&login.name, &login.password, None)
+        }
         _ => unreachable!("only requests with a password are queued"),
     }
 }

@@ -24,25 +24,26 @@ pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Op
         }
     };
     request.options.requester.proof.iter_mut().for_each(restrict_proof);
-    match &mut request.body {
+    let caller = match &mut request.body {
         RequestBody::RenewLeases(batch) => {
             batch.groups.iter_mut().flat_map(|group| &mut group.proof).for_each(restrict_proof);
+            return;
         }
-        // Set the caller's host from the connection. A client could otherwise avoid the pause after
-        // a wrong password by inventing hosts.
         RequestBody::LogIn { caller, .. }
         | RequestBody::ExportAs { caller, .. }
-        | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => {
-            // The address is unknown only if the connection has already been reset.
-            let address = address.unwrap_or(([0; 4], 0).into());
-            let host = certified.holder().unwrap_or_else(|| Account::of_machine(address));
-            if *caller == Caller::NONE {
-                *caller = Caller::new(Some(host), address, 0);
-            } else if sender != Some(ROOT) {
-                caller.client = host;
-            }
-        }
-        _ => {}
+        | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => caller,
+        _ if let Some(login) = &mut request.options.login => &mut login.caller,
+        _ => return,
+    };
+    // Set the caller's host from the connection. A client could otherwise avoid the pause after a
+    // wrong password by inventing hosts. The address is unknown only if the connection has already
+    // been reset.
+    let address = address.unwrap_or(([0; 4], 0).into());
+    let host = certified.holder().unwrap_or_else(|| Account::of_machine(address));
+    if *caller == Caller::NONE {
+        *caller = Caller::new(Some(host), address, 0);
+    } else if sender != Some(ROOT) {
+        caller.client = host;
     }
 }
 

@@ -255,8 +255,11 @@ impl Node {
     }
 
     fn put(&mut self, request: u64) {
-        let operation =
-            Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
+        let operation = Operation::Put {
+            key: Bytes::from_static(b"k"),
+            value: Bytes::from_static(b"v"),
+            ttl_ms: None,
+        };
         let client = ClientId::Named(ClientName::new(b"me").unwrap());
         let write =
             Write { client, sequence: Sequence(request), acknowledged: Sequence(0), operation };

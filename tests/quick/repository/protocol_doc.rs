@@ -117,13 +117,14 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn requests() -> Vec<(&'static str, Vec<u8>)> {
-    let put = Operation::Put { key: bytes("colour"), value: bytes("blue") };
+    let put = Operation::Put { key: bytes("colour"), value: bytes("blue"), ttl_ms: None };
     let delete = Operation::Delete { key: bytes("color") };
     let close = Operation::CloseSession { client: ClientId::Named(billing()) };
     let compare = Operation::CompareAndSet {
         key: bytes("colour"),
         expected: Some(bytes("red")),
         new: bytes("green"),
+        ttl_ms: None,
     };
     let compare = write(ClientId::Named(billing()), 7, 0, compare);
     let unresponsive_leader =

@@ -207,14 +207,19 @@ impl Workload {
                         ttl_ms: None,
                     }
                 } else {
-                    Operation::Put { key, value }
+                    Operation::Put { key, value, ttl_ms: None }
                 })
             }
             1 => Asked::Write(Operation::Delete { key: self.key() }),
             2 => {
                 let key = self.key();
                 let expected = client.seen.get(&key).cloned().flatten();
-                Asked::Write(Operation::CompareAndSet { key, expected, new: self.value() })
+                Asked::Write(Operation::CompareAndSet {
+                    key,
+                    expected,
+                    new: self.value(),
+                    ttl_ms: None,
+                })
             }
             3 => Asked::Get { key: self.key(), stale: false },
             4 => Asked::Get { key: self.key(), stale: true },

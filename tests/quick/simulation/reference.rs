@@ -158,7 +158,7 @@ impl Reference {
             // Clients of this workload close their own sessions only.
             Operation::CloseSession { .. } => (Outcome::Done, None),
             Operation::ChangeUsers(change) => (self.users.change(change), None),
-            other => (self.model.write(index, other, &outcome), None),
+            other => (self.model.write(other, &outcome, &self.state), None),
         };
         if outcome != expected {
             violated!(
@@ -190,7 +190,9 @@ impl Reference {
             | Operation::CompareAndSet { .. }
             | Operation::Add { .. }
             | Operation::GrantLease { .. } => 1,
-            Operation::Txn(txn) => txn.item_count(),
+            // A key with a TTL also has a lease.
+            Operation::SetTtl { .. } => 2,
+            Operation::Txn(txn) => 2 * txn.item_count(),
             _ => return false,
         };
         // A lease keeps a second copy of its keys.

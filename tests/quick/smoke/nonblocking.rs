@@ -47,6 +47,7 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
     let put = |key: &str, bytes| Operation::Put {
         key: key.to_owned().into(),
         value: vec![0; bytes].into(),
+        ttl_ms: None,
     };
     let options = WatchOptions::default().with_from(cluster.client()?.put("first", "")?.revision);
     let mut watch_of_call = BTreeMap::new();

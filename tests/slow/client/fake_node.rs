@@ -344,7 +344,7 @@ impl Store {
 
     fn apply(&mut self, operation: &Operation) -> Outcome {
         match operation {
-            Operation::Put { key, value } => {
+            Operation::Put { key, value, .. } => {
                 self.pairs.insert(key.clone(), value.clone());
                 Outcome::Done
             }
@@ -352,7 +352,7 @@ impl Store {
                 Some(_) => Outcome::Done,
                 None => Outcome::NotFound,
             },
-            Operation::CompareAndSet { key, expected, new } => match self.pairs.get(key) {
+            Operation::CompareAndSet { key, expected, new, .. } => match self.pairs.get(key) {
                 current if current == expected.as_ref() => {
                     self.pairs.insert(key.clone(), new.clone());
                     Outcome::Done

@@ -278,30 +278,39 @@ fn keep_alive_outlasts_an_expiring_key_and_exits_when_its_lease_is_revoked() -> 
 }
 
 #[test]
-fn repeated_put_with_ttl_is_applied_once_and_leaves_one_lease() -> Result<()> {
+fn repeated_put_with_ttl_is_applied_once_and_leaves_no_lease() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let once = "--client-id|shop|--seq|1|put|k|v|--ttl|1h";
-    let first = expect(&cluster, once, 0, &json!({ "cached": false, "revision": 2 }))?;
-    let again = json!({ "cached": true, "revision": 2, "lease": first["lease"] });
-    expect(&cluster, once, 0, &again)?;
-    expect(
-        &cluster,
-        "--client-id|shop|--seq|1|put|k|other|--ttl|1h",
-        4,
-        &json!({ "error": "seq_reused" }),
-    )?;
-    expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
-    expect(
-        &cluster,
-        &format!("lease|revoke|{}", first["lease"].as_str().context("no lease")?),
-        0,
-        &json!({}),
-    )?;
-    expect(&cluster, once, 0, &again)?;
-    // That run granted the lease again, and cannot know whether an overlapping run has attached the
-    // key to it.
-    expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
+    expect(&cluster, once, 0, &json!({ "cached": false, "revision": 2 }))?;
+    let other = "--client-id|shop|--seq|1|put|k|other|--ttl|1h";
+    expect(&cluster, other, 4, &json!({ "error": "seq_reused" }))?;
+    let lease = expect(&cluster, "get|k", 0, &json!({}))?["lease"].take();
+    check(&cluster, "delete k => 0 OK$")?;
+    expect(&cluster, once, 0, &json!({ "cached": true, "revision": 2 }))?;
+    let ttl = format!("lease|ttl|{}", lease.as_str().context("no lease")?);
+    expect(&cluster, &ttl, 1, &json!({ "error": "lease_not_found" }))?;
     check(&cluster, "get k => 1")
+}
+
+#[test]
+fn ttl_is_given_by_each_write_and_is_read_and_changed_by_its_command() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    check(&cluster, "ttl a => 1")?;
+    check(&cluster, "cas --absent a 1 --ttl 1h => 0 OK$")?;
+    expect(&cluster, "txn|--then|put b 1 --ttl 1h", 0, &json!({}))?;
+    check(&cluster, "put c 0 => 0 OK$")?;
+    check(&cluster, "ttl c => 0 permanent$")?;
+    check(&cluster, "add c 1 --ttl 1h => 0 1$")?;
+    for key in ["a", "b", "c"] {
+        let seconds: u64 = kv(&cluster, 0, &format!("ttl {key}"))?.text().trim().parse()?;
+        ensure!((3_000..=3_600).contains(&seconds), "{key}: {seconds}");
+    }
+    ensure!(kv_client(&cluster, 0, &["locks", ""])?.text().is_empty());
+    check(&cluster, "ttl a --remove => 0 OK$")?;
+    expect(&cluster, "ttl|a", 0, &json!({ "remaining_ms": null }))?;
+    expect(&cluster, "ttl|a|", 2, &json!({}))?;
+    expect(&cluster, "ttl|a|0s", 4, &json!({ "error": "ttl_out_of_range" }))?;
+    check(&cluster, "ttl missing 1h => 1")
 }
 
 #[test]

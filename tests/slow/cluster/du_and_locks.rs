@@ -129,8 +129,9 @@ fn locks_shows_the_address_of_a_holder_and_its_waiter() -> Result<()> {
 #[test]
 fn locks_lists_any_leased_key_only_below_a_prefix() -> Result<()> {
     let cluster = bootstrapped(1)?;
+    let lease = kv(&cluster, 0, "lease grant --ttl 1h")?.text().trim().to_owned();
     for key in ["/service/db/leader", "/service/db/members/a"] {
-        assert_eq!(kv(&cluster, 0, &format!("put {key} a --ttl 1h"))?.status, 0);
+        assert_eq!(kv(&cluster, 0, &format!("put {key} a --lease {lease}"))?.status, 0);
     }
     let all = kv(&cluster, 0, "--json locks")?;
     assert_eq!(all.json()["name"], "/service/db/leader");

@@ -59,6 +59,7 @@ impl Attacker {
                 key: "app/large".into(),
                 expected: None,
                 new: "".into(),
+                ttl_ms: None,
             };
             let write = Write {
                 client: client(id),

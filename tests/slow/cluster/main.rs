@@ -23,6 +23,7 @@ mod damaged_memory;
 mod demo;
 mod du_and_locks;
 mod fairness;
+mod fleet;
 mod follow;
 mod full_disk;
 mod hostile;

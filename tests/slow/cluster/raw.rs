@@ -46,6 +46,7 @@ pub(super) fn put(id: u64, client: ClientId, key: &str, value: &[u8]) -> Vec<u8>
     let operation = Operation::Put {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value),
+        ttl_ms: None,
     };
     let write = ClientWrite { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     request(id, RequestBody::Write(write))

@@ -287,12 +287,13 @@ fn operation_of(key: &str, input: &Input) -> Operation {
     let key = Bytes::copy_from_slice(key.as_bytes());
     match input {
         Input::Get => unreachable!("a read is no write"),
-        Input::Put(value) => Operation::Put { key, value: bytes(value) },
+        Input::Put(value) => Operation::Put { key, value: bytes(value), ttl_ms: None },
         Input::Delete => Operation::Delete { key },
         Input::CompareAndSet { expected, new } => Operation::CompareAndSet {
             key,
             expected: expected.as_ref().map(bytes),
             new: bytes(new),
+            ttl_ms: None,
         },
     }
 }

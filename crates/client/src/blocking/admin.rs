@@ -1,7 +1,7 @@
 //! The calls with which this project's programs administer a cluster.
 
 use std::io::Write;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use kvstore_core::types::ClusterId;
@@ -17,7 +17,7 @@ use kvstore_protocol::client::{
 use kvstore_protocol::hello::MemberAddress;
 use kvstore_wire::entry::SnapshotId;
 
-use super::Client;
+use super::{Client, Registration};
 use crate::core::{Reply, Result};
 use crate::operations::{Backup, BackupError, BackupOptions, Destination, NodeView, part};
 use crate::{Replacement, Revision};
@@ -33,6 +33,17 @@ pub trait Admin {
     fn write(&self, operation: Operation) -> Result<Reply<Outcome>> {
         let client = self.client();
         client.block_on(client.0.write(operation))
+    }
+
+    /// Works like [`Client::register`], but does not wait, and puts the key only if it `is_healthy`.
+    fn begin_registration(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Duration,
+        is_healthy: bool,
+    ) -> Result<Registration> {
+        self.client().0.begin_registration(key, value, ttl, is_healthy).map(Registration)
     }
 
     /// Sends any request that is not a write, and returns its response.

@@ -1,4 +1,4 @@
-//! The blocking forms of watchers, mirrors, leases, locks, observers and scans.
+//! The blocking forms of watchers, mirrors, leases, registrations, locks, observers and scans.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use super::Client;
 use crate::core::dispatcher::LockLoss;
 use crate::core::{Changes, Error, Reply, Result};
 use crate::operations::{
-    AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, MirrorSnapshot,
+    AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncRegistration, AsyncScan, AsyncWatcher,
+    MirrorSnapshot,
 };
 
 /// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See
@@ -124,6 +125,43 @@ impl Lease {
     /// Revokes the lease, and waits for the result. See [`AsyncLease::revoke`].
     pub fn revoke(self) -> Result<()> {
         Arc::clone(self.0.client.shared()).block_on(self.0.revoke())
+    }
+}
+
+/// A key that looks after itself, from [`Client::register`]. Dropping it removes the key, without
+/// waiting. See [`AsyncRegistration`].
+#[derive(Debug)]
+#[must_use = "dropping a registration removes its key"]
+pub struct Registration(pub(super) AsyncRegistration);
+
+impl Registration {
+    /// Returns whether the key is this registration's. See [`AsyncRegistration::is_registered`].
+    #[must_use]
+    pub fn is_registered(&self) -> bool {
+        self.0.is_registered()
+    }
+
+    /// Returns why the latest attempt has failed, if it has. See [`AsyncRegistration::error`].
+    #[must_use]
+    pub fn error(&self) -> Option<Error> {
+        self.0.error()
+    }
+
+    /// Waits up to `timeout` until this registration has put its key. See
+    /// [`AsyncRegistration::wait_registered`].
+    #[must_use]
+    pub fn wait_registered(&self, timeout: Duration) -> bool {
+        self.0.client().shared().block_on(self.0.wait_registered(timeout))
+    }
+
+    /// Removes the key while the service is not healthy. See [`AsyncRegistration::set_healthy`].
+    pub fn set_healthy(&self, is_healthy: bool) {
+        self.0.set_healthy(is_healthy);
+    }
+
+    /// Removes the key, and waits for the result. See [`AsyncRegistration::close`].
+    pub fn close(self) -> Result<()> {
+        Arc::clone(self.0.client().shared()).block_on(self.0.close())
     }
 }
 

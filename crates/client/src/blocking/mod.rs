@@ -15,7 +15,8 @@ use kvstore_protocol::client::{
 use kvstore_tls::Credential;
 
 pub use self::admin::Admin;
-pub use self::handles::{Lease, Lock, Mirror, Observer, Scan, Watcher};
+pub use self::handles::{Lease, Lock, Mirror, Observer, Registration, Scan, Watcher};
+use super::core::dispatcher::LockMode;
 use super::core::{Error, Reply, Result, WatchOptions, WriteId};
 use super::operations::{
     AsyncClient, Backup, BackupError, BackupOptions, ChangeLog, Comparison, Consistency, Deadline,
@@ -109,7 +110,20 @@ impl Client {
         ) -> Comparison;
         /// Adds `amount` to the decimal number in `key`, and returns the sum.
         fn add(key: impl AsRef<[u8]>, amount: i64) -> i64;
-        /// Does the same as `add`, but if it creates `key`, that key is deleted after `ttl`.
+        /// Sets `key` to `value`, and has it deleted after `ttl`.
+        fn put_with_ttl(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> ();
+        /// Does the same as `compare_and_set`, but a key that it sets is deleted after `ttl`.
+        fn compare_and_set_with_ttl(
+            key: impl AsRef<[u8]>,
+            expected: Option<&[u8]>,
+            new: impl AsRef<[u8]>,
+            ttl: Duration
+        ) -> Comparison;
+        /// Returns the time until `key` expires.
+        fn ttl(key: impl AsRef<[u8]>) -> Option<Duration>;
+        /// Changes or removes the TTL of `key`, and returns whether the key exists.
+        fn set_ttl(key: impl AsRef<[u8]>, ttl: Option<Duration>) -> bool;
+        /// Does the same as `add`, but a key that is missing or permanent is deleted after `ttl`.
         fn add_with_ttl(key: impl AsRef<[u8]>, amount: i64, ttl: Duration) -> i64;
         /// Closes the session of `client`, and returns whether it existed.
         fn close_session(client: ClientId) -> bool;
@@ -165,7 +179,7 @@ impl Client {
         fn revoke_lease(id: LeaseId) -> ();
         /// Returns the TTL and remaining time of a lease.
         fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
-        /// Lists the ids of all leases.
+        /// Lists the ids of the leases that clients have granted.
         fn leases() -> Vec<LeaseId>;
         /// Returns the leader's view of the cluster's members.
         fn members() -> Members;
@@ -280,10 +294,31 @@ impl Client {
         self.block_on(self.0.lease(ttl)).map(Lease)
     }
 
+    /// Keeps `key` set to `value` while this process lives. See [`AsyncClient::register`].
+    pub fn register(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Registration> {
+        self.block_on(self.0.register(key, value, ttl)).map(Registration)
+    }
+
     /// Waits for the lock `name` until `deadline`, which another thread can cancel.
     /// See [`AsyncClient::lock`].
     pub fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration, deadline: &Deadline) -> Result<Lock> {
         self.block_on(self.0.lock(name, ttl, deadline)).map(Lock)
+    }
+
+    /// Waits for a lock that several callers can hold. See [`AsyncClient::lock_with`].
+    pub fn lock_with(
+        &self,
+        name: impl AsRef<[u8]>,
+        mode: LockMode,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<Lock> {
+        self.block_on(self.0.lock_with(name, mode, ttl, deadline)).map(Lock)
     }
 
     /// Takes the lock `name` if it is free. See [`AsyncClient::try_lock`].

@@ -357,6 +357,7 @@ impl Error {
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
                 StoreError::Auth(error) => auth_code(*error),
                 StoreError::NotANumber => "not_a_number",
+                StoreError::KeyHasLease(_) => "key_has_lease",
             },
             Self::ResultsLost { .. } => "results_lost",
             Self::LockLost => "lock_lost",
@@ -405,10 +406,8 @@ impl Error {
     }
 
     /// Returns the error for the write `identity`, which an earlier call may have applied, after a
-    /// call has failed with `cause`. This is not part of the stable API.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn in_doubt(identity: WriteId, cause: Self) -> Self {
+    /// call has failed with `cause`.
+    pub(crate) fn in_doubt(identity: WriteId, cause: Self) -> Self {
         let reason = UnknownReason::LaterRejection(Box::new(cause.into_cause()));
         Error::Unknown { identity: Some(identity), reason, update: None }
     }

@@ -19,6 +19,7 @@ mod known_nodes;
 mod last_error;
 pub(crate) mod leases;
 mod pager;
+mod registrant;
 mod reply;
 mod send_queue;
 mod watches;

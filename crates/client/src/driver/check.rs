@@ -1,6 +1,7 @@
 //! Argument validation. It runs before anything is sent, so a request that fails here certainly had
 //! no effect.
 
+use kvstore_core::types::LeaseId;
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::users::UserQuery;
@@ -17,9 +18,11 @@ use crate::core::{Error, Rejection, Result};
 /// Checks that the key and values of `operation` are within the size limits.
 pub(crate) fn check_operation(operation: &Operation) -> Result<()> {
     match operation {
-        Operation::Delete { key } | Operation::Add { key, .. } => check_key(key),
-        Operation::Put { key, value } => check_key(key).and_then(|()| check_value(value)),
-        Operation::CompareAndSet { key, expected, new } => {
+        Operation::Delete { key } | Operation::Add { key, .. } | Operation::SetTtl { key, .. } => {
+            check_key(key)
+        }
+        Operation::Put { key, value, .. } => check_key(key).and_then(|()| check_value(value)),
+        Operation::CompareAndSet { key, expected, new, .. } => {
             check_key(key)?;
             if let Some(expected) = expected {
                 check_value(expected)?;
@@ -45,7 +48,7 @@ pub(crate) fn check_operation(operation: &Operation) -> Result<()> {
 /// Checks that `body` can be sent as a single call, and is within the size limits.
 pub(super) fn check_request(body: &RequestBody) -> Result<()> {
     match body {
-        RequestBody::Get { key, .. } => check_key(key),
+        RequestBody::Get { key, .. } | RequestBody::LeaseOf { key } => check_key(key),
         RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
             check_keys(&range.keys)
         }
@@ -111,6 +114,9 @@ fn check_txn_keys(txn: &Txn) -> Result<()> {
         match op {
             Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => {
                 check_keys(keys)?
+            }
+            Op::Put(put) if put.ttl_ms.is_some() && put.lease != Some(LeaseId::NONE) => {
+                invalid("a put has both a lease and a TTL: give only one")?
             }
             Op::Put(put) => check_length("key", put.key.len(), MAX_KEY_BYTES)?,
             Op::Txn(nested) => check_txn_keys(nested)?,

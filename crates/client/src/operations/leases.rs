@@ -8,6 +8,7 @@ use kvstore_core::time;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
     LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, StoreError, Txn, TxnResult,
+    ttl_ms,
 };
 
 use super::{AsyncClient, copy};
@@ -75,7 +76,7 @@ impl AsyncClient {
         reply.try_map(part!(ResponseBody::Lease(info) => info))
     }
 
-    /// Lists the ids of all leases.
+    /// Lists the ids of all leases, except those that the nodes have made for the TTLs of keys.
     pub async fn leases(&self) -> Result<Reply<Vec<LeaseId>>> {
         self.call(RequestBody::ListLeases, part!(ResponseBody::Leases(ids) => ids)).await
     }
@@ -88,7 +89,7 @@ impl AsyncClient {
     /// # async fn example() -> Result<(), kvstore_client::Error> {
     /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let lease = client.lease(Duration::from_secs(10)).await?;
-    /// client.put_with_lease("services/web/1", "10.0.0.7:80", lease.id()).await?;
+    /// client.put_with_lease("uploads/17/part-1", "received", lease.id()).await?;
     /// // The key exists until `lease` is dropped, or for about 10 seconds after this process dies.
     /// # Ok(()) }
     /// ```
@@ -97,8 +98,12 @@ impl AsyncClient {
     /// The same as [`AsyncClient::grant_lease`]. The outcome is never unknown, because a lease that
     /// the caller has not received is not renewed.
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease> {
+        self.lease_with_id(rising_lease_id(), ttl).await
+    }
+
+    pub(super) async fn lease_with_id(&self, id: LeaseId, ttl: Duration) -> Result<AsyncLease> {
         let client = self.for_coordination();
-        let grant = grant(rising_lease_id(), ttl);
+        let grant = grant(id, ttl);
         let mut granting = client
             .begin(|driver, now, deadline| driver.write(now, deadline, grant.clone(), None))?;
         granting.outlives_future = true;
@@ -178,9 +183,7 @@ pub(super) fn rising_lease_id() -> LeaseId {
 }
 
 fn grant(id: LeaseId, ttl: Duration) -> Operation {
-    // Round up, so that the lease never ends earlier than the caller expects.
-    let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-    Operation::grant_lease(id, ttl_ms)
+    Operation::grant_lease(id, ttl_ms(ttl))
 }
 
 /// A lease that renews itself, from [`AsyncClient::lease`]. Dropping it revokes the lease, without

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{Compare, TxnResult};
 
 use super::leases::{AsyncLease, rising_lease_id};
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{CallId, LockLoss, LockRequest, PAUSE_MAX, Standing};
+use crate::core::dispatcher::{CallId, LockLoss, LockMode, LockRequest, PAUSE_MAX, Standing};
 use crate::core::{Error, Rejection, Reply, Result};
 use crate::shared::State;
 
@@ -54,7 +54,30 @@ impl AsyncClient {
         ttl: Duration,
         deadline: &Deadline,
     ) -> Result<AsyncLock> {
-        self.campaign(name, "", ttl, deadline).await
+        self.lock_with(name, LockMode::Exclusive, ttl, deadline).await
+    }
+
+    /// Waits for a lock that several callers can hold, and otherwise works like [`lock`](Self::lock).
+    /// This needs cluster version 0.7.
+    ///
+    /// All modes share one queue. An exclusive contender waits for all earlier ones, and all later
+    /// ones wait for it. Holders that share the lock have different [tokens](AsyncLock::token), so a
+    /// resource can use those only to reject the holders from before an exclusive one.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for 0 slots, or if earlier contenders have another number of slots, or
+    /// one side has slots and the other is shared. Otherwise the same as [`lock`](Self::lock).
+    pub async fn lock_with(
+        &self,
+        name: impl AsRef<[u8]>,
+        mode: LockMode,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock> {
+        if mode == LockMode::Slots(0) {
+            return Err(Rejection::Invalid.error("a lock needs at least 1 slot"));
+        }
+        self.acquire(prefix_of(name.as_ref())?, (mode, b""), ttl, deadline).await
     }
 
     /// Takes the lock `name` if it is free, and returns `None` if it is held. This is
@@ -79,12 +102,23 @@ impl AsyncClient {
         ttl: Duration,
         deadline: &Deadline,
     ) -> Result<AsyncLock> {
-        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        let entry = (LockMode::Exclusive, value.as_ref());
+        self.acquire(prefix_of(name.as_ref())?, entry, ttl, deadline).await
+    }
+
+    /// Waits in the queue `prefix` with a mode and a value, and joins it again if its lease ends.
+    async fn acquire(
+        &self,
+        prefix: Bytes,
+        entry: (LockMode, &[u8]),
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock> {
         let until = deadline.on_clock_of(self);
         let mut has_queued = false;
         loop {
             let is_last = until <= self.now();
-            let join = AsyncLock::join_with_new_lease(self, ttl, prefix.clone(), value);
+            let join = AsyncLock::join_with_new_lease(self, ttl, prefix.clone(), entry);
             match self.contend(join, deadline).await {
                 // The cluster is so slow that the lease ends within one attempt.
                 Err(Error::LockLost) if is_last => return Err(Error::TimedOut),
@@ -252,7 +286,7 @@ impl AsyncLock {
             return Err(Rejection::Invalid
                 .error("the lease belongs to another client: use that client, or a clone of it"));
         }
-        let request = LockRequest::new(prefix, lease.id());
+        let request = LockRequest::new(prefix, lease.id(), LockMode::Exclusive);
         let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
         Self::of_reply(client, lease, request, &reply)
     }
@@ -262,11 +296,11 @@ impl AsyncLock {
         client: &AsyncClient,
         ttl: Duration,
         prefix: Bytes,
-        value: &[u8],
+        (mode, value): (LockMode, &[u8]),
     ) -> Result<Self> {
         // The client picks the id, so that it need not wait for the grant to name the key.
         let id = rising_lease_id();
-        let request = LockRequest::new(prefix, id);
+        let request = LockRequest::new(prefix, id, mode);
         let (lease, reply) = client.lease_with_txn(id, ttl, request.txn(copy(value))).await?;
         match reply {
             // The key may exist, and the caller's next attempt must not find it in the queue.
@@ -297,7 +331,7 @@ impl AsyncLock {
 
     /// Returns the fencing token, which is higher than that of every earlier holder. A resource
     /// that rejects tokens below the highest it has seen is safe from a holder that has lost the
-    /// lock without noticing.
+    /// lock without noticing. For several holders, see [`AsyncClient::lock_with`].
     #[must_use]
     pub fn token(&self) -> Revision {
         self.token

@@ -28,6 +28,8 @@ const STEP_KEYS: usize = 2_000;
 const FIRST_PROGRESS_PAUSE: Duration = Duration::from_millis(1);
 /// How long a load waits for events before it asks for its watch's progress again.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
+/// How long a mirror that may start from stale data waits for a leader. An election takes less.
+const LEADER_WAIT: Duration = Duration::from_millis(400);
 
 /// Mirrors.
 impl AsyncClient {
@@ -45,11 +47,26 @@ impl AsyncClient {
     /// # Ok(()) }
     /// ```
     ///
+    /// With [stale reads](Self::with_consistency), it also opens during an outage, from the local data
+    /// of an endpoint. It is then not [connected](AsyncMirror::is_connected) until there is a leader.
+    ///
     /// # Errors
     /// The same as a read, or [`Error::OutOfResources`] if the client's thread cannot start.
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<AsyncMirror> {
         let (client, keys) = (self.for_coordination(), KeyRange::prefix(copy(prefix)));
-        let (contents, watcher) = load(&client, &keys).await?;
+        let current = async {
+            if self.is_stale() {
+                let probe = Range::new(keys.clone()).with_count_only(true);
+                client.with_timeout(client.timeout.min(LEADER_WAIT)).range(probe).await?;
+            }
+            load(&client, &keys).await
+        };
+        let (contents, watcher) = match current.await {
+            Err(error) if error.is_transient() && self.is_stale() => {
+                load_stale(self, &keys).await?
+            }
+            loaded => loaded?,
+        };
         AsyncMirror::start(client, keys, contents, Some(watcher))
     }
 }
@@ -130,7 +147,7 @@ impl AsyncMirror {
         let client = AsyncClient { error_callback: None, ..client };
         let unused = || WatchId(client.shared().lock().driver.dispatcher.take_id().0);
         let watch = watcher.as_ref().map_or_else(unused, |watcher| watcher.id);
-        let is_connected = watcher.is_some();
+        let is_connected = watcher.as_ref().is_some_and(AsyncWatcher::is_connected);
         let spare = Mutex::new(contents.0.clone());
         let state = Mutex::new(State { contents: Ok(contents), is_connected, watch });
         let copy = Arc::new(LocalCopy { client, keys, id: watch.into(), spare, state });
@@ -376,6 +393,19 @@ async fn load(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, AsyncW
             result => return result,
         }
     }
+}
+
+/// Reads `keys` from a node's local data, and returns them with a watch that continues from them once a
+/// node can serve it. That node has at least the same revision, unless the cluster was rolled back.
+async fn load_stale(client: &AsyncClient, keys: &KeyRange) -> Result<(Contents, AsyncWatcher)> {
+    let mut contents = Contents(MirrorSnapshot::from_parts(Vec::new(), (0, 0)));
+    let mut pages = client.scan(Range::new(keys.clone()));
+    while let Some(page) = pages.next().await.transpose()? {
+        page.value.pairs.iter().for_each(|pair| contents.0.insert(pair));
+        contents.0.revision = page.revision;
+    }
+    let watcher = client.watch_after(keys.clone(), contents.0.revision, None);
+    Ok((contents, watcher))
 }
 
 /// Loads `keys` without reading the past, which a busy store may compact faster than the pages arrive.

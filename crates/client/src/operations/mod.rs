@@ -23,10 +23,12 @@ mod locks;
 mod members;
 mod mirror;
 mod ranges;
+mod registrations;
 mod replacement;
 mod statuses;
 mod steps;
 mod transactions;
+mod ttls;
 mod update;
 mod update_queues;
 mod users;
@@ -38,7 +40,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore_core::time::{Duration, Instant, millis};
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClusterId, LeaseId};
 use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody};
@@ -55,6 +57,7 @@ pub use self::locks::AsyncLock;
 pub use self::members::{Member, MemberChange, MemberGoal, MemberRole, Members, PendingChange};
 pub use self::mirror::{AsyncMirror, MirrorSnapshot};
 pub use self::ranges::AsyncScan;
+pub use self::registrations::AsyncRegistration;
 pub use self::replacement::{KeyChange, Replacement};
 pub use self::statuses::NodeView;
 pub use self::transactions::DELETE_ALL_ADVICE;
@@ -252,8 +255,8 @@ impl AsyncClient {
     }
 
     /// Returns a clone that reads keys with this consistency, in [`get`](Self::get),
-    /// [`get_pair`](Self::get_pair), [`range`](Self::range), [`scan`](Self::scan) and a read-only
-    /// [`txn`](Self::txn). It does not affect writes, leases, locks, elections or watches, nor a
+    /// [`get_pair`](Self::get_pair), [`range`](Self::range), [`scan`](Self::scan), a read-only
+    /// [`txn`](Self::txn) and the start of a [`mirror`](Self::mirror). It does not affect writes, leases, locks, elections or watches, nor a
     /// transaction that has a [write id](Self::with_write_id).
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
@@ -308,7 +311,7 @@ impl AsyncClient {
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>> {
-        let operation = Operation::Put { key: copy(key), value: copy(value) };
+        let operation = Operation::Put { key: copy(key), value: copy(value), ttl_ms: None };
         Ok(self.write(operation).await?.map(|_| ()))
     }
 
@@ -333,8 +336,18 @@ impl AsyncClient {
         expected: Option<&[u8]>,
         new: impl AsRef<[u8]>,
     ) -> Result<Reply<Comparison>> {
+        self.set_if(copy(key), expected, copy(new), None).await
+    }
+
+    async fn set_if(
+        &self,
+        key: Bytes,
+        expected: Option<&[u8]>,
+        new: Bytes,
+        ttl_ms: Option<u64>,
+    ) -> Result<Reply<Comparison>> {
         let expected = expected.map(Bytes::copy_from_slice);
-        let operation = Operation::CompareAndSet { key: copy(key), expected, new: copy(new) };
+        let operation = Operation::CompareAndSet { key, expected, new, ttl_ms };
         self.write(operation).await?.try_map(|outcome| match outcome {
             Outcome::Done => Some(Comparison::Set),
             Outcome::Mismatch { current, truncated } => {
@@ -354,22 +367,6 @@ impl AsyncClient {
     /// have been applied. After any other error it was not.
     pub async fn add(&self, key: impl AsRef<[u8]>, amount: i64) -> Result<Reply<i64>> {
         self.add_to(copy(key), amount, None).await
-    }
-
-    /// Does the same as [`add`](Self::add), but if it creates `key`, that key is deleted after `ttl`.
-    /// Later additions do not extend the time, so the sum counts the calls in one window of a rate
-    /// limiter. Each such key takes one lease.
-    ///
-    /// # Errors
-    /// Those of [`add`](Self::add) and of [`grant_lease`](Self::grant_lease), and
-    /// [`Rejection::Unsupported`] before cluster version 0.6.
-    pub async fn add_with_ttl(
-        &self,
-        key: impl AsRef<[u8]>,
-        amount: i64,
-        ttl: Duration,
-    ) -> Result<Reply<i64>> {
-        self.add_to(copy(key), amount, Some(millis(ttl))).await
     }
 
     async fn add_to(&self, key: Bytes, amount: i64, ttl_ms: Option<u64>) -> Result<Reply<i64>> {

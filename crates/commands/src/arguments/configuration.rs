@@ -50,6 +50,9 @@ pub(crate) struct ExportArguments {
     /// Export the keys as they were at revision R
     #[arg(long, value_name = "R")]
     pub(crate) revision: Option<u64>,
+    /// Read a node's local state, which may be out of date but needs no leader
+    #[arg(long, conflicts_with = "revision")]
+    pub(crate) stale: bool,
     /// Leave the prefix out of the keys, so that the file can be imported under another one
     #[arg(long)]
     pub(crate) relative: bool,
@@ -82,6 +85,9 @@ pub(crate) struct FollowArguments {
     /// Run the command even if no key has the prefix
     #[arg(long)]
     pub(crate) allow_empty: bool,
+    /// If there is no leader at the start, begin with a node's local state
+    #[arg(long)]
+    pub(crate) stale: bool,
     /// The shortest time between the starts of two runs
     #[arg(long, value_name = "D", default_value = "1s", value_parser = parse_duration)]
     pub(crate) interval: Duration,

@@ -1,21 +1,66 @@
-//! The arguments of the commands for transactions, watches, leases, locks and elections.
+//! The arguments of the commands for transactions, watches, leases, registrations, locks and
+//! elections.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
+use kvstore_client::LockMode;
 use kvstore_core::types::LeaseId;
 
 /// The options of `put` that attach the key to a lease.
 #[derive(Debug, Args)]
 pub(crate) struct PutLease {
-    /// Delete the key after this time, such as 10s, by granting a lease for this key alone
+    /// Delete the key after this time, such as 10s; at least 500ms
     #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "lease")]
     pub(crate) ttl: Option<Duration>,
     /// Delete the key when this lease ends
     #[arg(long, value_name = "ID", value_parser = lease_id)]
     pub(crate) lease: Option<LeaseId>,
+}
+
+/// The arguments of `ttl`.
+#[derive(Debug, Args)]
+pub(crate) struct TtlArguments {
+    /// The key
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) key: OsString,
+    /// Delete the key after this time from now, such as 10s
+    #[arg(value_name = "D", value_parser = parse_duration)]
+    pub(crate) ttl: Option<Duration>,
+    /// Make the key permanent
+    #[arg(long, conflicts_with = "ttl")]
+    pub(crate) remove: bool,
+}
+
+impl TtlArguments {
+    pub(crate) fn is_write(&self) -> bool {
+        self.ttl.is_some() || self.remove
+    }
+}
+
+/// The arguments of `register`.
+#[derive(Debug, Args)]
+pub(crate) struct RegisterArguments {
+    /// The key, such as services/web/HOST. It must not be directly below the name of a lock
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) key: OsString,
+    /// The value, such as the service's address
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) value: OsString,
+    /// How long the key outlives a machine that has died or is cut off; at least 500ms
+    #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
+    pub(crate) ttl: Duration,
+    /// Keep the key only while this shell command succeeds, such as 'curl -fs localhost:8000'
+    #[arg(long, value_name = "CHECK", value_parser = check)]
+    pub(crate) check: Option<String>,
+    /// The time between the starts of two checks. A check that takes longer is killed, and has failed
+    #[arg(long, value_name = "D", value_parser = interval, default_value = "2s", requires = "check")]
+    pub(crate) check_interval: Duration,
+    /// The program to run and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) program: Vec<OsString>,
 }
 
 /// The arguments of `txn`.
@@ -25,8 +70,8 @@ pub(crate) struct TxnArguments {
     /// !=, < or >. A missing key has number and version 0
     #[arg(long = "if", value_name = "COND")]
     pub(crate) conditions: Vec<OsString>,
-    /// An operation that runs if all conditions hold: 'put KEY VALUE', 'delete KEY' or 'get KEY'.
-    /// Quote KEY and VALUE as in a shell
+    /// An operation that runs if all conditions hold: 'put KEY VALUE [--ttl D]', 'delete KEY' or
+    /// 'get KEY'. Quote KEY and VALUE as in a shell
     #[arg(long, value_name = "OP")]
     pub(crate) then: Vec<OsString>,
     /// An operation that runs if any condition does not hold
@@ -87,7 +132,7 @@ pub(crate) enum LeaseCommand {
         #[arg(value_parser = lease_id)]
         id: LeaseId,
     },
-    /// Print the id of every lease
+    /// Print the id of every lease, except those that --ttl has made for a key
     List,
     /// Set the maximum number of leases in the cluster, which is 262144 at first
     Limit {
@@ -109,6 +154,9 @@ pub(crate) struct LockWait {
     /// an outage, the exit status is 4. 0s is the same as --no-wait.
     #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "no_wait")]
     wait: Option<Duration>,
+    /// Exit with N instead of 1 if the lock is held, to tell that from a failure of COMMAND
+    #[arg(short = 'E', long, value_name = "N", default_value_t = 1, hide_default_value = true)]
+    pub(crate) conflict_exit_code: u8,
 }
 
 impl LockWait {
@@ -128,6 +176,12 @@ pub(crate) struct LockArguments {
     pub(crate) ttl: Duration,
     #[command(flatten)]
     pub(crate) wait: LockWait,
+    /// Let up to N callers hold the lock together. All must give the same N
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    slots: Option<u32>,
+    /// Hold the lock together with any number of other readers, but with no caller that omits this
+    #[arg(long, conflicts_with = "slots")]
+    shared: bool,
     /// Release the lock as soon as COMMAND exits, and leave its background processes running, like
     /// `flock --close`
     #[arg(long)]
@@ -135,6 +189,16 @@ pub(crate) struct LockArguments {
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) program: Vec<OsString>,
+}
+
+impl LockArguments {
+    pub(crate) fn mode(&self) -> LockMode {
+        match self.slots {
+            Some(slots) => LockMode::Slots(slots),
+            None if self.shared => LockMode::Shared,
+            None => LockMode::Exclusive,
+        }
+    }
 }
 
 /// The arguments of `elect`.
@@ -152,7 +216,7 @@ pub(crate) struct ElectArguments {
     #[command(flatten)]
     pub(crate) wait: LockWait,
     /// Print the value of the current leader and of each later one, instead of campaigning
-    #[arg(long, conflicts_with_all = ["value", "ttl", "no_wait", "wait", "program"])]
+    #[arg(long, conflicts_with_all = ["value", "ttl", "no_wait", "wait", "conflict_exit_code", "program"])]
     observe: bool,
     /// The program to run and its arguments. $KVSTORE_LOCK_TOKEN is set to the fencing token
     #[arg(last = true, required_unless_present = "observe", value_name = "COMMAND")]
@@ -172,6 +236,15 @@ pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
         .and_then(|duration| duration.as_millis().try_into().ok())
         .map(Duration::from_millis)
         .ok_or("a duration is a number and a unit, such as 500ms, 10s, 1m30s, 2h or 30d")
+}
+
+fn interval(text: &str) -> Result<Duration, &'static str> {
+    Some(parse_duration(text)?).filter(|it| !it.is_zero()).ok_or("an interval is at least 1ms")
+}
+
+/// Rejects an empty check, which an unset variable produces, and which would always pass.
+fn check(text: &str) -> Result<String, &'static str> {
+    if text.trim().is_empty() { Err("the check is empty") } else { Ok(text.to_owned()) }
 }
 
 /// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would

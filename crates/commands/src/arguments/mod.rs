@@ -17,7 +17,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use configuration::{ExportArguments, FollowArguments, ImportArguments, RevertArguments};
 use coordination::{
-    ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments,
+    ElectArguments, LeaseCommand, LockArguments, PutLease, RegisterArguments, TtlArguments,
+    TxnArguments, WatchArguments,
 };
 use history::{HistoryArguments, LogArguments};
 use kvstore_cli::{GenerateFlags, Part, part_of_list};
@@ -63,6 +64,7 @@ impl CommandArguments {
                 | ClientCommand::Compact { .. }
                 | ClientCommand::Session(SessionCommand::Close { .. })
         ) || matches!(&self.command, ClientCommand::History(history) if history.is_write())
+            || matches!(&self.command, ClientCommand::Ttl(ttl) if ttl.is_write())
     }
 
     /// Returns whether the command has an argument that `--hex` applies to.
@@ -81,6 +83,8 @@ impl CommandArguments {
                 | ClientCommand::Follow(_)
                 | ClientCommand::Txn(_)
                 | ClientCommand::Watch(_)
+                | ClientCommand::Ttl(_)
+                | ClientCommand::Register(_)
                 | ClientCommand::Lock(_)
                 | ClientCommand::Elect(_)
                 | ClientCommand::Locks { .. }
@@ -146,9 +150,9 @@ pub(crate) enum ClientCommand {
         #[arg(allow_negative_numbers = true)]
         key: OsString,
         /// Print all keys that start with KEY and their values, as `scan` does
-        #[arg(long, conflicts_with_all = ["stale", "raw"])]
+        #[arg(long, conflicts_with = "raw")]
         prefix: bool,
-        /// Read the node's local state, which may be out of date
+        /// Read a node's local state, which may be out of date but needs no leader
         #[arg(long)]
         stale: bool,
         /// Do not print a newline after the value
@@ -177,7 +181,7 @@ pub(crate) enum ClientCommand {
     /// Compare and set a key
     ///
     /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist. From cluster
-    /// version 0.6 on, the key keeps its lease.
+    /// version 0.6 on, the key keeps its lease or its TTL, unless --ttl is given.
     #[command(override_usage = "kv_client cas KEY OLD NEW\n       \
                                 kv_client cas --absent KEY NEW")]
     Cas(Cas),
@@ -192,10 +196,15 @@ pub(crate) enum ClientCommand {
         /// What to add, which may be negative
         #[arg(allow_negative_numbers = true)]
         amount: i64,
-        /// If this creates the key, delete it after this time, such as 1m
+        /// If the key is missing or permanent, delete it after this time, such as 1m
         #[arg(long, value_name = "D", value_parser = coordination::parse_duration)]
         ttl: Option<Duration>,
     },
+    /// Print or change the time until a key expires
+    ///
+    /// Prints the seconds that are left, rounded up, or `permanent`. Exits with 1 if the key does not
+    /// exist. A key that was put with --lease cannot be changed.
+    Ttl(TtlArguments),
     /// Print the keys with a prefix, and their values
     ///
     /// Prints one tab-separated pair per line. A key or value that is not printable text is quoted
@@ -239,6 +248,11 @@ pub(crate) enum ClientCommand {
     /// The keys of a lease are deleted when it ends.
     #[command(subcommand, arg_required_else_help = false)]
     Lease(LeaseCommand),
+    /// Keep a key while a command runs
+    ///
+    /// Puts the key back whenever it is missing, and removes it when the command exits. If a newer
+    /// process registers the same key, this one leaves it alone. No outage delays or ends the command.
+    Register(RegisterArguments),
     /// Run a command while holding a lock
     ///
     /// If the lock's lease cannot be renewed, the command is ended before the lease can expire. After
@@ -256,7 +270,7 @@ pub(crate) enum ClientCommand {
     /// Also finds those of etcd's clients. AGE is the time since the client asked for the lock.
     /// Needs read permission for PREFIX. Only the role root sees other users' addresses.
     Locks {
-        /// List only this prefix, and count each of its keys that has a lease as a lock
+        /// List only this prefix, and count each of its keys with a granted lease as a lock
         #[arg(allow_negative_numbers = true)]
         prefix: Option<OsString>,
     },
@@ -386,6 +400,17 @@ impl ClientCommand {
             _ => DEFAULT_TIMEOUT,
         }
     }
+
+    /// Returns whether the command was given `--stale`.
+    pub(crate) fn allows_stale_reads(&self) -> bool {
+        matches!(
+            self,
+            Self::Get { stale: true, .. }
+                | Self::Scan(Scan { stale: true, .. })
+                | Self::Export(ExportArguments { stale: true, .. })
+                | Self::Follow(FollowArguments { stale: true, .. })
+        )
+    }
 }
 
 /// The arguments of `scan`.
@@ -400,6 +425,9 @@ pub(crate) struct Scan {
     /// Read the keys as they were at revision R
     #[arg(long, value_name = "R")]
     pub(crate) revision: Option<u64>,
+    /// Read a node's local state, which may be out of date but needs no leader
+    #[arg(long, conflicts_with = "revision")]
+    pub(crate) stale: bool,
     /// Print the keys without their values
     #[arg(long)]
     pub(crate) keys_only: bool,
@@ -429,6 +457,9 @@ pub(crate) struct Cas {
     /// The new value; `-` reads it from standard input
     #[arg(value_name = "NEW", allow_negative_numbers = true)]
     pub(crate) third: Option<OsString>,
+    /// If the key is set, delete it after this time, such as 10s
+    #[arg(long, value_name = "D", value_parser = coordination::parse_duration)]
+    pub(crate) ttl: Option<Duration>,
 }
 
 /// The subcommands of `kv_client session`.

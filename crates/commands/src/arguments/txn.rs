@@ -3,7 +3,7 @@
 //! ```text
 //! COND  = FIELD "(" WORD ")" ("=" | "!=" | "<" | ">") WORD
 //! FIELD = "value" | "number" | "version" | "create" | "mod"
-//! OP    = "put" WORD WORD | "delete" WORD | "get" WORD
+//! OP    = "put" WORD WORD ["--ttl" WORD] | "delete" WORD | "get" WORD
 //! ```
 //!
 //! A word is quoted as in a shell, with single quotes, double quotes, backslashes, and the `$'...'`
@@ -16,7 +16,7 @@ use std::str::FromStr;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{Compare, DeleteRange, KeyRange, Op, Put, Range, Relation, Txn};
 
-use super::coordination::TxnArguments;
+use super::coordination::{TxnArguments, parse_duration};
 
 /// Converts a key as it was typed to its bytes. With `--hex`, that decodes the hexadecimal digits.
 type DecodeKey<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
@@ -102,6 +102,10 @@ fn operation(mut text: Scanner<'_>, decode: DecodeKey<'_>) -> Result<Op, String>
     let name = text.word(b"")?.unwrap_or_default();
     match (name.as_slice(), text.words()?.as_slice()) {
         (b"put", [key, value]) => Ok(Put::new(decode(key)?, value.clone()).into()),
+        (b"put", [key, value, option, ttl]) if option == b"--ttl" => {
+            let ttl = parse_duration(&String::from_utf8_lossy(ttl))?;
+            Ok(Put::new(decode(key)?, value.clone()).with_ttl(ttl).into())
+        }
         (b"delete", [key]) => Ok(DeleteRange::new(KeyRange::key(decode(key)?)).into()),
         (b"get", [key]) => Ok(Range::new(KeyRange::key(decode(key)?)).into()),
         (b"put", _) => {

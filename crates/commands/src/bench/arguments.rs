@@ -38,6 +38,9 @@ pub(crate) struct BenchArguments {
     /// Number of watchers with --op watch, each with a separate connection [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) watchers: Option<u32>,
+    /// Number of clients that hold the lock together, with --op lock
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) slots: Option<u32>,
     /// Milliseconds between progress lines
     #[arg(long, value_name = "T", default_value_t = 1_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=60_000))]
@@ -61,6 +64,7 @@ impl BenchArguments {
             op if op != Op::Watch && self.watchers.is_some() => {
                 Some("--watchers requires --op watch")
             }
+            op if op != Op::Lock && self.slots.is_some() => Some("--slots requires --op lock"),
             Op::Watch if (self.data.value_bytes as usize) < TIMESTAMP_BYTES => Some(
                 "--op watch needs --value-bytes 16 or more, because each value contains a \
                  timestamp",
@@ -100,6 +104,8 @@ pub(crate) struct DataArguments {
 pub(crate) enum Op {
     /// Set a key
     Put,
+    /// Set a key that expires after ten minutes
+    PutTtl,
     /// Linearizable read
     Get,
     /// Read the node's local state, which may be out of date

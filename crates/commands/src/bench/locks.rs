@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use kvstore_client::{Client, Deadline, Error, Lock, Options};
+use kvstore_client::{Client, Deadline, Error, Lock, LockMode, Options};
 use kvstore_core::time::{Clock, Duration};
 use kvstore_protocol::client::Outcome;
 
@@ -42,12 +42,13 @@ pub(super) fn measure(
     let began = clock.now();
     let turns = Arc::new(Mutex::new(Turns { clock, pace: Pace::new(began, None, until) }));
     let shared = || turns.lock().expect("no client panics");
+    let mode = arguments.slots.map_or_default(LockMode::Slots);
     let (sender, results) = mpsc::channel();
     for client in clients {
         let turns = Arc::clone(&turns);
         let sender = sender.clone();
         thread::Builder::new()
-            .spawn(move || contend(&client, &turns, &sender))
+            .spawn(move || contend(&client, mode, &turns, &sender))
             .map_err(cannot_run)?;
     }
     drop(sender);
@@ -90,7 +91,12 @@ pub(super) fn measure(
 }
 
 /// Acquires and releases the lock repeatedly, and reports how long each acquisition took.
-fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Duration, Error>>) {
+fn contend(
+    client: &Client,
+    mode: LockMode,
+    turns: &Mutex<Turns>,
+    results: &Sender<Result<Duration, Error>>,
+) {
     let take_turn = || {
         let Turns { clock, pace } = &mut *turns.lock().expect("no client panics");
         pace.due(clock.now())?;
@@ -99,7 +105,7 @@ fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Durati
     let name = lock_name();
     while take_turn().is_some() {
         let asked = std::time::Instant::now();
-        let result = client.lock(&name, TTL, &Deadline::never()).and_then(|lock| {
+        let result = client.lock_with(&name, mode, TTL, &Deadline::never()).and_then(|lock| {
             let waited = asked.elapsed();
             lock.release().map(|()| waited)
         });

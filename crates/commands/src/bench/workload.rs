@@ -74,7 +74,7 @@ impl Workload {
     /// Generates the next request.
     pub(super) fn next(&mut self) -> Task {
         let reads = match self.op {
-            Op::Put | Op::Cas | Op::Txn | Op::Watch | Op::Lock => false,
+            Op::Put | Op::PutTtl | Op::Cas | Op::Txn | Op::Watch | Op::Lock => false,
             Op::Get | Op::StaleGet => true,
             Op::Mixed => self.rng.random_range(0..100) < self.reads,
         };
@@ -88,7 +88,7 @@ impl Workload {
             Op::Cas => {
                 let expected = self.seen.get(&key).cloned();
                 let new = self.value();
-                Operation::CompareAndSet { key: name(key), expected, new }
+                Operation::CompareAndSet { key: name(key), expected, new, ttl_ms: None }
             }
             Op::Txn => {
                 // The condition always holds, so that every transaction does the same work.
@@ -99,7 +99,14 @@ impl Workload {
                     .then(Put::new(name(key + 1), self.value()));
                 Operation::Txn(txn)
             }
-            Op::Watch => Operation::Put { key: name(key), value: with_timestamp(&self.value()) },
+            Op::Watch => Operation::Put {
+                key: name(key),
+                value: with_timestamp(&self.value()),
+                ttl_ms: None,
+            },
+            Op::PutTtl => {
+                Operation::Put { key: name(key), value: self.value(), ttl_ms: Some(600_000) }
+            }
             _ => return self.put(key),
         };
         Task { key, call: TaskKind::Write(operation) }
@@ -107,7 +114,7 @@ impl Workload {
 
     /// Generates a put of a random value to `key`.
     pub(super) fn put(&mut self, key: u64) -> Task {
-        let operation = Operation::Put { key: name(key), value: self.value() };
+        let operation = Operation::Put { key: name(key), value: self.value(), ttl_ms: None };
         Task { key, call: TaskKind::Write(operation) }
     }
 

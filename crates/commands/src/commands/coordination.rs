@@ -1,4 +1,4 @@
-//! The commands for transactions, watches, leases and elections.
+//! The commands for transactions, TTLs, watches, leases, registrations, locks and elections.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -7,9 +7,9 @@ use std::{process, thread};
 
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
-use kvstore_client::{Error, WatchOptions, WriteId};
+use kvstore_client::{Client, Error, WatchOptions};
 use kvstore_core::time::millis;
-use kvstore_core::types::{LeaseId, Revision, fnv1a};
+use kvstore_core::types::{LeaseId, Revision};
 use kvstore_process::stdout;
 use kvstore_protocol::client::{KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
@@ -19,9 +19,10 @@ use super::{DONE, NO, Runner, done, ended};
 use crate::Failure;
 use crate::arguments::bytes;
 use crate::arguments::coordination::{
-    ElectArguments, LeaseCommand, LockArguments, TxnArguments, WatchArguments,
+    ElectArguments, LeaseCommand, LockArguments, RegisterArguments, TtlArguments, TxnArguments,
+    WatchArguments,
 };
-use crate::lock::{self, Claim, Leftovers};
+use crate::lock::{self, Claim, Leftovers, Role};
 
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
@@ -30,66 +31,19 @@ impl Runner<'_> {
         ended(if reply.value.succeeded { DONE } else { NO }, self.output.txn(&reply))
     }
 
-    /// Grants a lease and attaches one key to it. The two are separate writes, and only the put has
-    /// the id from `--client-id` and `--seq`.
-    pub(super) fn put_with_ttl(
-        &mut self,
-        key: Vec<u8>,
-        value: Vec<u8>,
-        ttl: Duration,
-    ) -> Result<u8, Failure> {
-        let identity = self.settings.identity()?;
-        let granted = match &identity {
-            Some(identity) => self.grant_repeatably(identity, &key, ttl),
-            None => self.client.grant_lease(ttl).map(|reply| reply.value),
-        };
-        let lease = granted.map_err(|error| match &identity {
-            // An earlier run under the same id may have written the key.
-            Some(identity) if error.is_transient() => {
-                Error::in_doubt(identity.clone(), error).into()
-            }
-            _ => Failure::before("the key was not written", error),
-        })?;
-        let result = self.writer()?.put_with_lease(key, value, lease);
-        // Revoke the lease only if this run has no write id. All runs with the same write id share
-        // one lease, and another run may have attached the key to it, so a shared lease is left to
-        // expire.
-        if identity.is_none()
-            && result.as_ref().is_err_and(|error| error.is_definite() && !error.is_transient())
-        {
-            // If this fails, the lease expires by itself.
-            _ = self.client.revoke_lease(lease);
+    pub(super) fn ttl(&mut self, arguments: &TtlArguments) -> Result<u8, Failure> {
+        let key = self.settings.name(&arguments.key)?;
+        if arguments.is_write() {
+            let reply = self.writer()?.set_ttl(key, arguments.ttl)?;
+            let printed =
+                if reply.value { self.output.done(&reply) } else { self.output.not_found(&reply) };
+            return ended(if reply.value { DONE } else { NO }, printed);
         }
-        match result {
-            Err(error @ Error::Unknown { .. }) => Err(Failure::LeasedPutUnknown { lease, error }),
-            result => done(self.output.put(&result?, Some(lease))),
-        }
-    }
-
-    /// Grants a lease whose id is derived from the arguments, because a repeated `put --ttl` counts
-    /// as the same write only if it names the same lease.
-    fn grant_repeatably(
-        &self,
-        write: &WriteId,
-        key: &[u8],
-        ttl: Duration,
-    ) -> Result<LeaseId, Error> {
-        let ttl_ms = millis(ttl);
-        let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
-        let hash = fnv1a(&[prefix.as_bytes(), key].concat());
-        let id = LeaseId((hash >> 1).max(1).cast_signed());
-        loop {
-            match self.client.write(Operation::grant_lease(id, ttl_ms)) {
-                Err(Error::Store(StoreError::LeaseExists(_))) => {}
-                granted => return granted.map(|_| id),
-            }
-            // An earlier run with the same write id granted this lease, and may have failed before
-            // its put. Renew the lease, so that the key gets its full TTL.
-            match self.client.renew_lease(id) {
-                Err(Error::Store(StoreError::LeaseNotFound(_))) => {}
-                renewed => return renewed.map(|_| id),
-            }
-        }
+        let reply = self.client.ttl(key)?;
+        let Some(left) = reply.value else { return ended(NO, self.output.not_found(&reply)) };
+        let left_ms = (left != Duration::MAX).then(|| millis(left));
+        let words = left_ms.map_or("permanent".to_owned(), |ms| ms.div_ceil(1_000).to_string());
+        done(self.output.print_result(&reply, json!({ "remaining_ms": left_ms }), words))
     }
 
     pub(super) fn watch(&mut self, arguments: &WatchArguments) -> Result<u8, Failure> {
@@ -98,8 +52,9 @@ impl Runner<'_> {
         let from = Revision(arguments.from.unwrap_or(0));
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
         let options = WatchOptions::default().with_from(from).with_previous(self.settings.json);
-        let mut watcher = self.client.watch(keys, options)?;
         exit_with_reader()?;
+        let mut watcher =
+            self.await_cluster("start the watch", |client| client.watch(keys.clone(), options))?;
         let mut contact = Contact::default();
         loop {
             let changes = watcher.next_timeout(CHECK_INTERVAL)?;
@@ -162,7 +117,12 @@ impl Runner<'_> {
     /// delay the later ones.
     fn keep_alive(&mut self, id: LeaseId, once: bool) -> Result<u8, Failure> {
         let mut sent = Instant::now();
-        let reply = self.client.renew_lease(id)?;
+        let mut renew = |client: &Client| {
+            sent = Instant::now();
+            client.renew_lease(id)
+        };
+        let reply =
+            if once { renew(&self.client) } else { self.await_cluster("renew the lease", renew) }?;
         let ttl_ms = millis(reply.value);
         let more = json!({ "lease": id.to_string(), "ttl_ms": ttl_ms });
         let printed = self.output.print_result(&reply, more, format!("OK ttl_ms={ttl_ms}"));
@@ -192,13 +152,22 @@ impl Runner<'_> {
         }
     }
 
+    pub(super) fn register(&mut self, arguments: &RegisterArguments) -> Result<u8, Failure> {
+        let RegisterArguments { key, value, ttl, check, check_interval, program } = arguments;
+        let (key, value) = (self.settings.name(key)?.into(), bytes(value).into());
+        let registration = self.client.begin_registration(key, value, *ttl, check.is_none())?;
+        let check = check.clone().map(|script| lock::Check::new(script, *check_interval));
+        lock::run_registered(registration, check, program).map_err(Failure::Supervision)
+    }
+
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
-        let LockArguments { name, ttl, wait, close, program } = arguments;
+        let LockArguments { name, ttl, wait, close, program, .. } = arguments;
         let claim = Claim {
             name: self.settings.name(name)?,
-            value: Vec::new(),
+            role: Role::Holder(arguments.mode()),
             ttl: *ttl,
             wait: wait.limit(),
+            conflict_status: wait.conflict_exit_code,
             timeout: self.settings.timeout,
             leftovers: if *close { Leftovers::Released } else { Leftovers::Awaited },
         };
@@ -210,9 +179,10 @@ impl Runner<'_> {
         let Some(value) = value else { return self.observe(name) };
         let claim = Claim {
             name: self.settings.name(name)?,
-            value: bytes(value),
+            role: Role::Leader(bytes(value)),
             ttl: *ttl,
             wait: wait.limit(),
+            conflict_status: wait.conflict_exit_code,
             timeout: None,
             leftovers: Leftovers::Ended,
         };
@@ -220,9 +190,9 @@ impl Runner<'_> {
     }
 
     fn observe(&mut self, name: &OsString) -> Result<u8, Failure> {
-        let leaders = self.client.observe(self.settings.name(name)?)?;
+        let name = self.settings.name(name)?;
         exit_with_reader()?;
-        for leader in leaders {
+        for leader in self.await_cluster("read the election", |client| client.observe(&name))? {
             if is_closed(self.output.leader(&leader?))? {
                 break;
             }

@@ -36,7 +36,7 @@ impl Runner<'_> {
         let exit = Exit::start().map_err(|it| Error::out_of_resources("start a thread", &it))?;
         // Each watchdog starts before it is needed, so that it delays no run.
         let mut watchdog = IdleWatchdog::start(None);
-        let mirror = self.client.mirror(&prefix)?;
+        let mirror = self.await_cluster("read the keys", |client| client.mirror(&prefix))?;
         let (mut contact, mut pause) = (Contact::default(), FIRST_RETRY_PAUSE);
         let (mut installed, mut had_permanent_key) = (None::<MirrorSnapshot>, None);
         let mut next_start = None::<Instant>;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use kvstore_cli::{ProgressReporter, print_error};
-use kvstore_client::Error;
 use kvstore_client::unstable::Admin;
+use kvstore_client::{Error, LockMode};
 use kvstore_protocol::client::users::ROOT;
 use kvstore_protocol::client::{KeyRange, Range, RangeEnd, Txn, UsageCursor};
 
@@ -155,17 +155,20 @@ impl Runner<'_> {
     /// `None` if the holder has released the lock in the meantime.
     fn read_values(&self, locks: &mut [HeldLock]) -> Result<(), Error> {
         for batch in locks.chunks_mut(BATCH_LOCKS) {
-            let has_value =
-                |lock: &&mut HeldLock| (1..=MAX_VALUE_BYTES).contains(&lock.holder.value_bytes);
+            let has_value = |lock: &&mut HeldLock| {
+                lock.mode == LockMode::Exclusive
+                    && (1..=MAX_VALUE_BYTES).contains(&lock.holders[0].value_bytes)
+            };
             let wanted: Vec<_> = batch.iter_mut().filter(has_value).collect();
             if wanted.is_empty() {
                 continue;
             }
-            let gets = wanted.iter().map(|lock| Range::new(KeyRange::key(lock.holder.key.clone())));
+            let gets =
+                wanted.iter().map(|lock| Range::new(KeyRange::key(lock.holders[0].key.clone())));
             let results = self.client.txn(gets.fold(Txn::default(), Txn::then))?.value.results;
             for (lock, result) in wanted.into_iter().zip(results) {
                 let pair = result.pairs().first();
-                let pair = pair.filter(|pair| pair.lease == lock.holder.lease);
+                let pair = pair.filter(|pair| pair.lease == lock.holders[0].lease);
                 lock.value = pair.map(|pair| pair.value.clone());
             }
         }

@@ -24,7 +24,7 @@ use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore_client::{Client, Consistency, Deadline, Error, Options, Rejection, Reply, StoreError};
 use kvstore_core::types::Revision;
 use kvstore_process::stdin;
-use kvstore_protocol::client::{KeyRange, MemberChange, Operation, Outcome, Range};
+use kvstore_protocol::client::{KeyRange, MemberChange, Operation, Outcome, Range, ttl_ms};
 use kvstore_wire::MAX_VALUE_BYTES;
 use serde_json::json;
 
@@ -75,6 +75,9 @@ pub(crate) fn run(
             .map(|never| match never {});
     }
     let mut client = Client::connect(options.clone())?;
+    if command.allows_stale_reads() {
+        client = client.with_consistency(Consistency::Stale);
+    }
     if io::stderr().is_terminal() {
         let unreachable_hint = settings.unreachable_hint();
         client.on_retryable_error(move |error| {
@@ -128,8 +131,8 @@ impl Runner<'_> {
             ClientCommand::Get { key, prefix: true, revision, .. } => {
                 self.scan(&Scan { prefix: key.clone(), revision: *revision, ..Scan::default() })
             }
-            ClientCommand::Get { key, prefix: false, stale, raw, revision } => {
-                self.get(key, *stale, *raw, *revision)
+            ClientCommand::Get { key, prefix: false, raw, revision, .. } => {
+                self.get(key, *raw, *revision)
             }
             ClientCommand::Delete { key: Some(key), prefix: false, .. } => self.delete(key),
             ClientCommand::Delete { key, dry_run, .. } => {
@@ -146,6 +149,8 @@ impl Runner<'_> {
             ClientCommand::Txn(txn) => self.txn(txn),
             ClientCommand::Watch(watch) => self.watch(watch),
             ClientCommand::Lease(command) => self.lease(command),
+            ClientCommand::Ttl(ttl) => self.ttl(ttl),
+            ClientCommand::Register(register) => self.register(register),
             ClientCommand::Lock(lock) => self.lock(lock),
             ClientCommand::Elect(elect) => self.elect(elect),
             ClientCommand::Locks { prefix } => self.locks(prefix.as_ref()),
@@ -314,13 +319,11 @@ impl Runner<'_> {
     fn put(&mut self, key: &OsString, value: &OsString, lease: &PutLease) -> Result<u8, Failure> {
         let key = self.settings.name(key)?;
         let value = self.value(value)?;
-        if let Some(ttl) = lease.ttl {
-            return self.put_with_ttl(key, value, ttl);
-        }
         let writer = self.writer()?;
-        let reply = match lease.lease {
-            Some(lease) => writer.put_with_lease(key, value, lease)?,
-            None => writer.put(key, value)?,
+        let reply = match (lease.lease, lease.ttl) {
+            (Some(lease), _) => writer.put_with_lease(key, value, lease)?,
+            (None, Some(ttl)) => writer.put_with_ttl(key, value, ttl)?,
+            (None, None) => writer.put(key, value)?,
         };
         done(self.output.put(&reply, lease.lease))
     }
@@ -330,16 +333,9 @@ impl Runner<'_> {
         if self.settings.is_stream(last) { read_value() } else { Ok(bytes(last)) }
     }
 
-    fn get(
-        &mut self,
-        key: &OsString,
-        stale: bool,
-        raw: bool,
-        revision: Option<u64>,
-    ) -> Result<u8, Failure> {
+    fn get(&mut self, key: &OsString, raw: bool, revision: Option<u64>) -> Result<u8, Failure> {
         let key = self.settings.name(key)?;
         let reply = match revision {
-            None if stale => self.client.with_consistency(Consistency::Stale).get_pair(key)?,
             None => self.client.get_pair(key)?,
             Some(revision) => {
                 let range = Range::new(KeyRange::key(key)).with_revision(Revision(revision));
@@ -410,6 +406,7 @@ impl Runner<'_> {
             key: self.settings.name(&cas.key)?.into(),
             expected,
             new: self.value(new)?.into(),
+            ttl_ms: cas.ttl.map(ttl_ms),
         };
         let reply = self.writer()?.write(operation)?;
         match &reply.value {

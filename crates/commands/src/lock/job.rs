@@ -47,6 +47,17 @@ pub(super) fn children(deadline: Duration) -> Vec<Pid> {
     descendants.filter(|process| process.is_child).map(|process| process.id).collect()
 }
 
+/// Kills the descendants of this process, except for the `unrelated` children and the members of `spared`.
+/// It does not wait, so it reaps only those that have exited before.
+pub(super) fn kill_strays(unrelated: &[Pid], spared: Group) {
+    for process in descendants(unrelated, Duration::MAX) {
+        if getpgid(Some(for_nix(process.id))) != Ok(for_nix(spared.0)) {
+            _ = kill_process(process.id, Signal::KILL);
+            reap(process.id, spared);
+        }
+    }
+}
+
 /// Reaps `child` if it has exited, and consumes the report of its stop. Leaves the leader of `group`
 /// alone, so that its id stays reserved.
 pub(super) fn reap(child: Pid, group: Group) {

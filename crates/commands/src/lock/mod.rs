@@ -11,13 +11,16 @@
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 //!
 //! Every descendant is ended if the lock is lost. [`Leftovers`] says what happens to those that
-//! outlive the command while the lock is held. A [`Run`] is a job without a lock.
+//! outlive the command while the lock is held. A [`Run`] is a job without a lock, as in `follow` and
+//! [`registered`].
 
+mod check;
 mod group;
 mod job;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(target_os = "macos", path = "macos.rs")]
 mod platform;
+mod registered;
 mod run;
 mod schedule;
 mod supervisor;
@@ -30,12 +33,14 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+pub(crate) use check::Check;
 use job::Ended;
 use kvstore_cli::{print_error, shell_word, with_hint};
-use kvstore_client::{Client, Deadline, Error, Lock, LockLoss};
+use kvstore_client::{Client, Deadline, Error, Lock, LockLoss, LockMode};
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
 pub(crate) use platform::nameless_file;
+pub(crate) use registered::run_registered;
 pub(crate) use run::Run;
 use rustix::process::{Signal, getpid, kill_current_process_group, kill_process};
 use signal_hook::iterator::Signals;
@@ -64,14 +69,23 @@ const NOT_RUN: &str = "the command was not run";
 #[derive(Clone)]
 pub(crate) struct Claim {
     pub(crate) name: Vec<u8>,
-    /// The value that observers of an election see.
-    pub(crate) value: Vec<u8>,
+    pub(crate) role: Role,
     pub(crate) ttl: Duration,
     /// How long to wait for another holder, or `None` for no limit.
     pub(crate) wait: Option<Duration>,
+    /// The exit status if the lock is still held after that.
+    pub(crate) conflict_status: u8,
     /// The user's `--timeout`, which does not limit that wait.
     pub(crate) timeout: Option<Duration>,
     pub(crate) leftovers: Leftovers,
+}
+
+/// What the caller wants to be.
+#[derive(Clone)]
+pub(crate) enum Role {
+    Holder(LockMode),
+    /// The leader of an election, with the value that its observers see.
+    Leader(Vec<u8>),
 }
 
 /// What happens to the descendants that are still running when the command exits.
@@ -118,7 +132,9 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     receive_signals(sender.clone()).map_err(Failure::Supervision)?;
     let lock = match wait_in_queue(client, claim.clone(), sender, &events) {
         Event::Waited(result) => result.map_err(|error| match error {
-            Error::LockTimedOut => Failure::LockHeld(shell_word(&claim.name)),
+            Error::LockTimedOut => {
+                Failure::LockHeld { name: shell_word(&claim.name), status: claim.conflict_status }
+            }
             error => Failure::before(NOT_RUN, error),
         })?,
         Event::Signal(signal) => return Ok(exit_as(group::status_for_signal(signal.as_raw()))),
@@ -190,7 +206,10 @@ fn wait_in_queue(
     let mut note_after = claim.timeout.filter(|_| claim.wait.is_none());
     let (began, waiter) = (Instant::now(), client.clone());
     thread::spawn(move || {
-        let result = waiter.campaign(claim.name, claim.value, claim.ttl, &deadline);
+        let result = match claim.role {
+            Role::Holder(mode) => waiter.lock_with(claim.name, mode, claim.ttl, &deadline),
+            Role::Leader(value) => waiter.campaign(claim.name, value, claim.ttl, &deadline),
+        };
         _ = sender.send(Event::Waited(Box::new(result)));
     });
     let mut ending = None;

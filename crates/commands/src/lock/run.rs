@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::group::Change;
+use super::group::{Change, Group};
 use super::job::Spared;
 use super::schedule::now;
 use super::terminal::Terminal;
@@ -51,6 +51,19 @@ impl Run {
             None => return Err(io::Error::other("the watchdog has exited")),
         }
         Ok(None)
+    }
+
+    pub(super) fn group(&self) -> Group {
+        self.watchdog.group
+    }
+
+    /// Passes `signal` on to the command's process group.
+    pub(super) fn forward(&mut self, signal: Signal) {
+        if signal == Signal::CONT {
+            self.terminal.continue_command();
+        } else {
+            self.watchdog.group.signal(signal);
+        }
     }
 
     /// Returns the signal of a Ctrl-C that has reached only the command, because it had the terminal.

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use kvstore_cli::write_table;
-use kvstore_client::Reply;
+use kvstore_client::{LockMode, Reply};
 use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
 use serde_json::{Value, json};
 
@@ -141,7 +141,7 @@ fn usage_object(SpaceUsage { keys, live_bytes, changes, history_bytes }: SpaceUs
     })
 }
 
-/// Returns a row for the holder of `lock`, and one for each of its listed waiters.
+/// Returns a row for each holder of `lock`, and one for each of its listed waiters.
 fn lock_rows(lock: &HeldLock, viewer: Option<&str>) -> Vec<Vec<String>> {
     let row = |state: String, key: &LeasedKey, value: String| {
         let at_least = if key.is_age_exact { "" } else { "at least " };
@@ -157,22 +157,32 @@ fn lock_rows(lock: &HeldLock, viewer: Option<&str>) -> Vec<Vec<String>> {
             value,
         ]
     };
+    let held = match lock.mode {
+        _ if lock.holders[0].is_key_lease => {
+            format!("blocked by {}", scan_field(&lock.holders[0].key))
+        }
+        LockMode::Exclusive => "held".to_owned(),
+        mode => format!("held ({mode})"),
+    };
     let state = match lock.waiter_count {
         None => "single key".to_owned(),
-        Some(0) => "held".to_owned(),
-        Some(count) => format!("held, {count} waiting"),
+        Some(0) => held.clone(),
+        Some(count) => format!("{held}, {count} waiting"),
     };
     let value = match &lock.value {
         Some(value) if value.len() > MAX_SHOWN_VALUE_BYTES => {
             format!("{}...", scan_field(&value[..MAX_SHOWN_VALUE_BYTES]))
         }
         Some(value) => scan_field(value).into_owned(),
-        None if lock.holder.value_bytes > 0 => format!("({})", size(lock.holder.value_bytes)),
+        None if lock.mode == LockMode::Exclusive && lock.holders[0].value_bytes > 0 => {
+            format!("({})", size(lock.holders[0].value_bytes))
+        }
         None => String::new(),
     };
     let waiters = (1..).zip(&lock.waiters);
     let waiters = waiters.map(|(place, key)| row(format!("waiter {place}"), key, String::new()));
-    std::iter::once(row(state, &lock.holder, value)).chain(waiters).collect()
+    let others = lock.holders[1..].iter().map(|key| row(held.clone(), key, String::new()));
+    std::iter::once(row(state, &lock.holders[0], value)).chain(others).chain(waiters).collect()
 }
 
 /// Describes the address of the client that holds the lease of `key`, and the gateway or member
@@ -192,7 +202,10 @@ fn describe_address(key: &LeasedKey) -> String {
 
 fn lock_object(mut object: Value, lock: &HeldLock) -> Value {
     put_bytes(&mut object, "name", &lock.name);
-    object["holder"] = contender_object(&lock.holder);
+    object["holder"] = contender_object(&lock.holders[0]);
+    object["holders"] = lock.holders.iter().map(contender_object).collect();
+    object["shared"] = json!(lock.mode == LockMode::Shared);
+    object["slots"] = json!((lock.mode != LockMode::Shared).then(|| lock.mode.capacity()));
     if let Some(value) = &lock.value {
         put_bytes(&mut object["holder"], "value", value);
     }
@@ -259,6 +272,8 @@ mod tests {
             is_proxied: true,
             user: None,
             origin: LeaseOrigin::Address("10.0.0.1:4000".to_owned()),
+            is_key_lease: false,
+            short_value: "".into(),
         };
         assert_eq!(describe_address(&key), "[2001:db8::7]:51234 via 10.0.0.1:4000");
         assert_eq!(contender_object(&key)["address"], "[2001:db8::7]:51234");

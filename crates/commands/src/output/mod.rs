@@ -253,7 +253,7 @@ impl Output {
         let (status, word) = status_and_code(failure);
         let mut message = failure.to_string();
         let mut object = details(failure);
-        if let Failure::Client(error) | Failure::LeasedPutUnknown { error, .. } = failure
+        if let Failure::Client(error) = failure
             && let Error::Unknown { reason, identity: Some(WriteId { client, sequence }), .. } =
                 error
         {
@@ -268,9 +268,6 @@ impl Output {
                  --seq {sequence}",
                 shell_word(&client)
             );
-            if let Failure::LeasedPutUnknown { lease, .. } = failure {
-                message += &format!(", and --lease {lease} in place of --ttl");
-            }
         }
         if let Failure::Client(error) | Failure::Preparation { error, .. } = failure
             && matches!(error, Error::Unreachable { .. })
@@ -342,17 +339,16 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
 /// Returns the exit status for `failure`, and its name in JSON.
 fn status_and_code(failure: &Failure) -> (u8, &'static str) {
     match failure {
-        Failure::Client(error)
-        | Failure::Node { error, .. }
-        | Failure::ChangeUnknown(error)
-        | Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
+        Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
+            (exit_status(error), error.code())
+        }
         Failure::Preparation { error, .. } => {
             (4, if error.is_definite() { error.code() } else { "timed_out" })
         }
         Failure::BeyondHistory { .. } => (4, "compacted"),
         Failure::Declined => (1, "cancelled"),
         Failure::Unfinished { error, .. } => (3, error.code()),
-        Failure::LockHeld(_) => (1, "lock_held"),
+        Failure::LockHeld { status, .. } => (*status, "lock_held"),
         Failure::LockLost { has_started, .. } => (if *has_started { 3 } else { 4 }, "lock_lost"),
         Failure::Supervision(_) => (4, "process"),
         Failure::NoMajority { .. } => (4, "no_leader"),
@@ -396,7 +392,6 @@ fn details(failure: &Failure) -> Value {
             json!({ "succeeded": succeeded, "revision": revision.0 })
         }
         Failure::Unfinished { applied, .. } => json!({ "applied": applied }),
-        Failure::LeasedPutUnknown { lease, .. } => json!({ "lease": lease.to_string() }),
         _ => json!({}),
     }
 }

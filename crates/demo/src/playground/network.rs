@@ -277,7 +277,7 @@ fn command_of(entry: &Entry) -> String {
     };
     match command {
         Ok(Command::Write {
-            write: Write { operation: Operation::Put { key, value }, .. },
+            write: Write { operation: Operation::Put { key, value, ttl_ms: None }, .. },
             ..
         }) => {
             let value = if value.len() > SHOWN_VALUE_BYTES { "…".as_bytes() } else { &value[..] };

@@ -179,7 +179,7 @@ pub(super) fn put(session: &str, key: Bytes, value: Bytes) -> Result<RequestBody
         client: ClientId::Named(name),
         sequence: Sequence(1),
         acknowledged: Sequence(0),
-        operation: Operation::Put { key, value },
+        operation: Operation::Put { key, value, ttl_ms: None },
     }))
 }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision, Sequence};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, Revision, Sequence};
 use kvstore_wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_wire::layout::{Field, UpTo, formats, layout, to_bytes};
 
@@ -58,6 +58,8 @@ pub enum Operation {
         key: Bytes,
         /// The new value, at most 10 MiB.
         value: Bytes,
+        /// The time in milliseconds after which the key expires, or `None` for a permanent key.
+        ttl_ms: Option<u64>,
     },
     /// Removes a key and its value.
     Delete {
@@ -65,7 +67,7 @@ pub enum Operation {
         key: Bytes,
     },
     /// Sets a key only if its current value equals `expected`. From cluster version 6 on, the key
-    /// keeps its lease.
+    /// keeps its lease, unless it gets a TTL.
     CompareAndSet {
         /// The key to compare and set.
         key: Bytes,
@@ -73,6 +75,8 @@ pub enum Operation {
         expected: Option<Bytes>,
         /// The value to store if the comparison succeeds.
         new: Bytes,
+        /// The time in milliseconds after which the key then expires.
+        ttl_ms: Option<u64>,
     },
     /// Adds to the decimal number in a key, which keeps its lease. A missing key counts as 0.
     Add {
@@ -80,7 +84,16 @@ pub enum Operation {
         key: Bytes,
         /// What to add, which may be negative.
         amount: i64,
-        /// If the key is missing, the TTL in milliseconds of a new lease to which it is attached.
+        /// The time in milliseconds after which the key expires, if it has no lease yet. Before
+        /// cluster version 7, only a missing key gets it.
+        ttl_ms: Option<u64>,
+    },
+    /// Puts a key's value again with another TTL. It fails if the key has a lease that the node has
+    /// not made for it.
+    SetTtl {
+        /// The key to change.
+        key: Bytes,
+        /// The time in milliseconds after which the key expires, or `None` to make it permanent.
         ttl_ms: Option<u64>,
     },
     /// Closes a session, either another client's or the writer's own.
@@ -147,7 +160,8 @@ pub enum Operation {
 pub enum Outcome {
     /// The operation took effect.
     Done,
-    /// The key to delete, the key of the lock to release or the session to close did not exist.
+    /// The key to delete or to give a TTL, the key of the lock to release, or the session to close
+    /// did not exist.
     NotFound,
     /// A compare-and-set found a different value than expected, and changed nothing.
     Mismatch {
@@ -217,6 +231,14 @@ pub enum Command {
         /// The leader's time of day, as for a write.
         unix_ms: u64,
     },
+    /// Ends a batch of the leases that the node has made for keys, those with the earliest deadlines
+    /// first. Their keys are deleted in one revision.
+    ExpireKeys {
+        /// Only the leases whose deadline is before this time end.
+        before: ClusterTime,
+        /// The leader's time of day, as for a write.
+        unix_ms: u64,
+    },
     /// Changes nothing, and only records the cluster time in the log. The next leader resumes the
     /// clock from there.
     Timestamp,
@@ -267,7 +289,22 @@ impl Operation {
             Operation::Put { key, .. }
             | Operation::Delete { key }
             | Operation::Add { key, .. }
+            | Operation::SetTtl { key, .. }
             | Operation::CompareAndSet { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
+    /// Returns the TTL that this operation may start, in milliseconds. A transaction has its TTLs in
+    /// its puts.
+    #[must_use]
+    pub fn ttl_ms(&self) -> Option<u64> {
+        match *self {
+            Operation::Put { ttl_ms, .. }
+            | Operation::CompareAndSet { ttl_ms, .. }
+            | Operation::Add { ttl_ms, .. }
+            | Operation::SetTtl { ttl_ms, .. } => ttl_ms,
+            Operation::GrantLease { ttl_ms, .. } => Some(ttl_ms),
             _ => None,
         }
     }
@@ -287,9 +324,11 @@ impl Operation {
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
-            Operation::Put { key, value } => key.len() + value.len(),
-            Operation::Delete { key } | Operation::Add { key, .. } => key.len(),
-            Operation::CompareAndSet { key, expected, new } => {
+            Operation::Put { key, value, .. } => key.len() + value.len(),
+            Operation::Delete { key }
+            | Operation::Add { key, .. }
+            | Operation::SetTtl { key, .. } => key.len(),
+            Operation::CompareAndSet { key, expected, new, .. } => {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
             Operation::Txn(txn) => txn.payload_bytes(),
@@ -308,12 +347,14 @@ impl Operation {
 
     pub(super) fn detach(&mut self) {
         match self {
-            Operation::Put { key, value } => {
+            Operation::Put { key, value, .. } => {
                 detach(key);
                 detach(value);
             }
-            Operation::Delete { key } | Operation::Add { key, .. } => detach(key),
-            Operation::CompareAndSet { key, expected, new } => {
+            Operation::Delete { key }
+            | Operation::Add { key, .. }
+            | Operation::SetTtl { key, .. } => detach(key),
+            Operation::CompareAndSet { key, expected, new, .. } => {
                 detach(key);
                 detach(new);
                 if let Some(expected) = expected {
@@ -343,9 +384,9 @@ impl Operation {
 
 layout! {
     enum Operation "operation" {
-        1 => Put { key: Key, value: Value },
+        1 => Put { key: Key, value: Value; #[since(7)] ttl_ms },
         2 => Delete { key: Key },
-        3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value },
+        3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value; #[since(7)] ttl_ms },
         4 => CloseSession { client },
         5 => Txn(txn),
         6 => GrantLease { id, ttl_ms; caller, caller_address },
@@ -358,6 +399,7 @@ layout! {
         #[since(5)] 14 => Add { key: Key, amount; #[since(6)] ttl_ms },
         #[since(6)] 15 => SetAutomaticHistory,
         #[since(6)] 16 => ForgetHistory,
+        #[since(7)] 17 => SetTtl { key: Key, ttl_ms },
     }
 }
 formats! { part Operation }
@@ -389,6 +431,7 @@ impl Command {
             | Self::Users(_)
             | Self::RenewLeases(_)
             | Self::ExpireLease { .. }
+            | Self::ExpireKeys { .. }
             | Self::Timestamp
             | Self::SetStorageLimits(_) => None,
         }
@@ -428,6 +471,7 @@ layout! {
         12 => Users(command),
         13 => ExpireLease { id, version, unix_ms: TimeOfDay },
         14 => Timestamp,
+        #[since(7)] 15 => ExpireKeys { before, unix_ms },
     }
 }
 formats! { whole Command }

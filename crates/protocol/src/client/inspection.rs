@@ -12,7 +12,7 @@ use kvstore_core::types::{LeaseId, Revision};
 use kvstore_wire::layout::{UpTo, layout};
 
 use super::prefix::shared_length;
-use super::range::{ITEM_BYTES, MAX_BOUND_BYTES};
+use super::range::{ITEM_BYTES, MAX_BOUND_BYTES, SHORT_VALUE_BYTES};
 use crate::limited_fields::Key;
 
 /// The space that a group of keys and their history use, counted as for the
@@ -110,7 +110,7 @@ pub enum LeaseOrigin {
     Member(String),
 }
 
-/// A key that is attached to a lease, without its value.
+/// A key that is attached to a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeasedKey {
     /// The key.
@@ -139,11 +139,15 @@ pub struct LeasedKey {
     pub user: Option<String>,
     /// The way by which the lease's last grant or renewal has reached the leader.
     pub origin: LeaseOrigin,
+    /// Whether the node has made the lease for the TTL of a key.
+    pub is_key_lease: bool,
+    /// The key's value if it has at most [`SHORT_VALUE_BYTES`], and otherwise nothing.
+    pub short_value: Bytes,
 }
 
 impl LeasedKey {
     /// An upper limit on the encoded size of all fields except the key, in bytes.
-    pub const OVERHEAD_BYTES: usize = 640;
+    pub const OVERHEAD_BYTES: usize = 680;
 }
 
 /// One page of the response to [`RequestBody::LeasedKeys`](super::RequestBody::LeasedKeys).
@@ -174,7 +178,8 @@ layout! {
 layout! {
     sized struct LeasedKey {
         key: Key, create_revision, value_bytes, age_ms, is_age_exact,
-        lease, ttl_ms, remaining_ms, caller_address, is_proxied, user, origin
+        lease, ttl_ms, remaining_ms, caller_address, is_proxied, user, origin;
+        is_key_lease, short_value: UpTo<SHORT_VALUE_BYTES>
     }
 }
 layout! { sized struct LeasedKeysPage { keys, next: Option<Key> } }

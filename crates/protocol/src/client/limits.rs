@@ -1,5 +1,6 @@
 //! The limits on transactions, leases and watches.
 
+use kvstore_core::time::Duration;
 use kvstore_core::types::LeaseId;
 use kvstore_wire::MAX_RESPONSE_BYTES;
 
@@ -20,3 +21,9 @@ pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
 pub const DEFAULT_MAX_LEASES: u64 = 1 << 18;
 /// The most leases whose ids fit in one response.
 pub const MAX_LISTED_LEASES: u64 = (MAX_RESPONSE_BYTES / size_of::<LeaseId>()) as u64;
+
+/// Returns `ttl` in milliseconds. It rounds up, so that nothing ends earlier than its caller expects.
+#[must_use]
+pub fn ttl_ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

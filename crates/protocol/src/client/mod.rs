@@ -42,7 +42,7 @@ pub use inspection::{
 pub use lease_batch::{LeaseBatch, LeaseGroup, RenewalResult};
 pub use limits::{
     DEFAULT_MAX_LEASES, KEY_BYTES_PER_WATCH, MAX_LEASE_TTL_MS, MAX_LISTED_LEASES, MAX_TXN_DEPTH,
-    MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
+    MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, ttl_ms,
 };
 pub use members::{
     ADDRESS_ADVICE, FORCE_ADVICE, MemberChange, MemberInfo, MemberList, Roster, SeenMembers,
@@ -50,9 +50,11 @@ pub use members::{
 pub use names::MemberNames;
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,
-    RangeResult, RevisionBounds, SortTarget,
+    RangeResult, RevisionBounds, SHORT_VALUE_BYTES, SortTarget,
 };
-pub use request::{Request, RequestBody, RequestDecodeError, RequestOptions, UnresponsiveLeader};
+pub use request::{
+    LocalLogin, Request, RequestBody, RequestDecodeError, RequestOptions, UnresponsiveLeader,
+};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, RequestResult, Response,
     ResponseBody,

@@ -160,6 +160,7 @@ impl RequestBody {
             // Only the leader's cluster clock is running, so only the leader knows a lease's
             // remaining time.
             R::LeaseInfo { id, keys_from: key } => (Leader, Read, &[Limitable], Lease(id, key)),
+            R::LeaseOf { key } => (Leader, Read, &[], Key(key)),
             R::ListLeases => (Any, Read, &[Limitable], Leases),
             R::LeasedKeys { prefix, from } => (Leader, Read, &[], Inspection(prefix, from)),
             R::Usage { prefix, from } => (Any, Read, &[], Inspection(prefix, &from.key)),
@@ -217,7 +218,7 @@ impl RequestBody {
             Self::RenewLeases(batch) => {
                 matches!(response, LeasesRenewed(results) if results.len() == batch.ids().count())
             }
-            Self::LeaseInfo { .. } => matches!(response, Lease(_)),
+            Self::LeaseInfo { .. } | Self::LeaseOf { .. } => matches!(response, Lease(_)),
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Usage { .. } => matches!(response, Usage(_)),
             Self::LeasedKeys { .. } => matches!(response, LeasedKeys(_)),
@@ -264,8 +265,16 @@ impl Operation {
     pub fn has(&self, effect: Effect) -> bool {
         use Effect::*;
         let effects: &[Effect] = match self {
-            Self::Add { ttl_ms: Some(_), .. } => &[AddsData, StartsTtl],
-            Self::Put { .. } | Self::CompareAndSet { .. } | Self::Add { .. } => &[AddsData],
+            Self::Put { ttl_ms, .. }
+            | Self::CompareAndSet { ttl_ms, .. }
+            | Self::Add { ttl_ms, .. }
+            | Self::SetTtl { ttl_ms, .. } => {
+                if ttl_ms.is_some() {
+                    &[AddsData, StartsTtl]
+                } else {
+                    &[AddsData]
+                }
+            }
             Self::Delete { .. } | Self::Compact { .. } | Self::ForgetHistory => &[OnlyRemoves],
             Self::GrantLease { .. } => &[AddsData, ManagesLease, StartsTtl],
             Self::RevokeLease { .. } => &[OnlyRemoves, ManagesLease],
@@ -277,7 +286,8 @@ impl Operation {
             Self::Txn(txn) => match effect {
                 AddsData => return txn.has_put(),
                 OnlyRemoves => return !txn.has_put() && !txn.is_read_only(),
-                ManagesLease | StartsTtl => return false,
+                StartsTtl => return txn.has_put_that(|put| put.ttl_ms.is_some()),
+                ManagesLease => return false,
             },
         };
         effects.contains(&effect)

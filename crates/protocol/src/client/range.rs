@@ -248,7 +248,13 @@ pub struct Range {
     pub create: RevisionBounds,
     /// Returns only the pairs whose `mod_revision` is within these bounds.
     pub modified: RevisionBounds,
+    /// Whether `keys_only` spares the values of up to [`SHORT_VALUE_BYTES`]. This needs cluster
+    /// version 0.7.
+    pub short_values: bool,
 }
+
+/// The size up to which a value is returned beside a key whose other values are omitted, in bytes.
+pub const SHORT_VALUE_BYTES: usize = 32;
 
 impl Range {
     /// Creates a read of all current pairs in `keys`, in ascending order of their keys.
@@ -264,6 +270,7 @@ impl Range {
             descending: false,
             create: RevisionBounds::default(),
             modified: RevisionBounds::default(),
+            short_values: false,
         }
     }
 
@@ -276,12 +283,14 @@ impl Range {
         with_descending(descending: bool),
         with_create(create: RevisionBounds),
         with_modified(modified: RevisionBounds),
+        with_short_values(short_values: bool),
     }
 }
 
 layout! {
     sized struct Range {
-        keys, revision, limit, keys_only, count_only, sort, descending, create, modified
+        keys, revision, limit, keys_only, count_only, sort, descending, create, modified;
+        #[since(7)] short_values
     }
 }
 

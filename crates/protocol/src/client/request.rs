@@ -54,6 +54,25 @@ pub struct RequestOptions {
     /// The [id](kvstore_core::types::account::certificate_id) of the client's certificate. The node
     /// that has the connection sets it, because only the leader is sure to know all revocations.
     pub certificate: Option<u64>,
+    /// A password that the node checks itself, in place of the requester's proof. Unlike a login,
+    /// that needs no leader. It is allowed only for a [stale read](RequestBody::is_stale_read).
+    pub login: Option<Box<LocalLogin>>,
+}
+
+/// The user of one stale read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalLogin {
+    /// The user's name.
+    pub name: String,
+    /// The user's password.
+    pub password: Secret,
+    /// Whose turn the check takes, as in [`RequestBody::LogIn`].
+    pub caller: Caller,
+}
+
+impl LocalLogin {
+    /// The first cluster version in which every member accepts this option.
+    pub const VERSION: u32 = 7;
 }
 
 /// A leader that a client has found to be unresponsive.
@@ -187,7 +206,13 @@ pub enum RequestBody {
         /// none.
         keys_from: Option<Bytes>,
     },
-    /// Lists the ids of all leases.
+    /// Requests the TTL and the remaining time of a key's lease. For a permanent key, the response
+    /// has the id [`LeaseId::NONE`].
+    LeaseOf {
+        /// The key, 1 byte to 4 KiB.
+        key: Bytes,
+    },
+    /// Lists the ids of the leases that clients have granted.
     ListLeases,
     /// Reads one page of the space that the keys with a prefix and their history use.
     Usage {
@@ -334,6 +359,7 @@ impl Request {
     fn has_fitting_options(&self) -> bool {
         (self.options.max_result_bytes.is_none() || self.body.can_be_limited())
             && (self.options.local_after.is_none() || self.body.can_be_local())
+            && (self.options.login.is_none() || self.body.is_stale_read())
     }
 }
 
@@ -343,9 +369,11 @@ layout! {
 }
 layout! {
     sized struct RequestOptions {
-        ; unresponsive_leader, requester, max_result_bytes, local_after, caller_address, certificate
+        ; unresponsive_leader, requester, max_result_bytes, local_after, caller_address, certificate,
+        login
     }
 }
+layout! { struct LocalLogin { name, password, caller } }
 layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
@@ -365,8 +393,14 @@ impl RequestBody {
     pub fn can_be_local(&self) -> bool {
         match self {
             Self::Watch { resumed, .. } => !resumed,
-            _ => self.has(Flag::Limitable) && self.properties().timing == Timing::Stale,
+            _ => self.is_stale_read(),
         }
+    }
+
+    /// Returns whether this is a read of keys that a node serves from its local state.
+    #[must_use]
+    pub fn is_stale_read(&self) -> bool {
+        self.has(Flag::Limitable) && self.properties().timing == Timing::Stale
     }
 
     /// Returns whether only the leader can serve this request.
@@ -381,7 +415,7 @@ impl RequestBody {
     pub fn detach(&mut self) {
         match self {
             RequestBody::Write(write) => write.operation.detach(),
-            RequestBody::Get { key, .. } => detach(key),
+            RequestBody::Get { key, .. } | RequestBody::LeaseOf { key } => detach(key),
             RequestBody::Range { range: Range { keys, .. }, .. }
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Log { keys, .. }
@@ -481,5 +515,6 @@ layout! {
         46 => ExportAs { step, name, password, caller },
         47 => Changes { keys, from, until },
         48 => Past { keys, revision, continues },
+        49 => LeaseOf { key: Key },
     }
 }

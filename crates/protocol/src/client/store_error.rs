@@ -99,6 +99,11 @@ pub enum StoreError {
     /// A condition on a [number](super::Compare::number) has found another kind of value.
     #[error("a condition compares a value that is not a decimal number of at most 64 bits")]
     NotANumber,
+    /// The TTL of a key cannot be changed, because the node has not made the key's lease for it.
+    #[error(
+        "the key is attached to lease {0}, which is not its own; to give it a TTL, put it again"
+    )]
+    KeyHasLease(LeaseId),
 }
 
 layout! {
@@ -120,5 +125,6 @@ layout! {
         16 => QuotaExceeded { quota_bytes },
         19 => Auth(error),
         #[since(6)] 20 => NotANumber,
+        #[since(7)] 21 => KeyHasLease(id),
     }
 }

@@ -4,12 +4,13 @@
 //! the stack, and the number of items, which are larger in memory than on the wire.
 
 use bytes::Bytes;
+use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision, setters};
 use kvstore_wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_wire::layout::{Field, UpTo, layout, put, take};
 use kvstore_wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 
-use super::limits::{MAX_TXN_DEPTH, MAX_TXN_ITEMS};
+use super::limits::{MAX_TXN_DEPTH, MAX_TXN_ITEMS, ttl_ms};
 use super::range::{ITEM_BYTES, KeyRange, KeyValue, Range, RangeResult, detach};
 use super::store_error::{StoreError, StoreResult};
 use crate::limited_fields::Value;
@@ -91,10 +92,14 @@ impl Txn {
     /// Returns whether any branch, at any level, contains a put.
     #[must_use]
     pub fn has_put(&self) -> bool {
+        self.has_put_that(|_| true)
+    }
+
+    pub(super) fn has_put_that(&self, is_wanted: fn(&Put) -> bool) -> bool {
         self.ops().any(|op| match op {
-            Op::Put(_) => true,
+            Op::Put(put) => is_wanted(put),
             Op::Range(_) | Op::Delete(_) => false,
-            Op::Txn(nested) => nested.has_put(),
+            Op::Txn(nested) => nested.has_put_that(is_wanted),
         })
     }
 
@@ -348,6 +353,9 @@ pub struct Put {
     pub lease: Option<LeaseId>,
     /// Whether the result includes the pair that was replaced.
     pub previous: bool,
+    /// The time in milliseconds after which the key expires. With it, `lease` must be
+    /// [`LeaseId::NONE`].
+    pub ttl_ms: Option<u64>,
 }
 
 impl Put {
@@ -361,6 +369,7 @@ impl Put {
             value: Some(value.into()),
             lease: Some(LeaseId::NONE),
             previous: false,
+            ttl_ms: None,
         }
     }
 
@@ -370,13 +379,23 @@ impl Put {
         Self { lease: Some(lease), ..self }
     }
 
+    /// Makes the key expire after `ttl`. This needs cluster version 0.7.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        Self { ttl_ms: Some(ttl_ms(ttl)), ..self }
+    }
+
     setters! {
         with_previous(previous: bool),
     }
 }
 
 // An empty key decodes, so that the store can reject it with `StoreError::EmptyKey`.
-layout! { sized struct Put { key: UpTo<MAX_KEY_BYTES>, value: Option<Value>, lease, previous } }
+layout! {
+    sized struct Put {
+        key: UpTo<MAX_KEY_BYTES>, value: Option<Value>, lease, previous; #[since(7)] ttl_ms
+    }
+}
 
 /// An operation that deletes every key in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]

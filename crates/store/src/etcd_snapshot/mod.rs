@@ -143,6 +143,9 @@ struct LeaseRecord {
     id: i64,
     #[prost(int64, tag = 2)]
     ttl_seconds: i64,
+    /// The field of the same name in our own record. etcd skips this unknown tag.
+    #[prost(fixed64, tag = 100)]
+    key_hash: u64,
 }
 
 /// Encodes the position of a change: its revision, `_`, and its `index` within that revision. Both

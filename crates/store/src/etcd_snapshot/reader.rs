@@ -210,7 +210,7 @@ impl EtcdSnapshot {
         let mut state = builder.finish();
         state.keyspace.history.limits = meta.history;
         state.users.table = users::read(&mut database, user_buckets, &mut warnings)?.into();
-        let count = state.leases.len();
+        let count = state.leases.count_granted();
         let limit = state.leases.limit;
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
@@ -382,8 +382,11 @@ fn add_leases(
         // Clamp the TTL to kvstore's range. etcd also raises a TTL that is too short, and only its
         // old versions granted more than the maximum, 285 years.
         let ttl_ms = u64::try_from(lease.ttl_seconds).unwrap_or(0).saturating_mul(1000);
-        let added =
-            builder.add_lease(LeaseId(lease.id), ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS));
+        let added = builder.add_lease_for(
+            lease.key_hash,
+            LeaseId(lease.id),
+            ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS),
+        );
         added.map_err(|_| entry.damaged("the id of a lease is 0 or is used twice"))
     })?;
     Ok(live_bytes)

@@ -36,7 +36,7 @@ fn delete(revision: u64, key: &'static str) -> Entry {
 }
 
 fn lease(id: i64, ttl_seconds: i64) -> Entry {
-    (id.to_be_bytes().to_vec(), LeaseRecord { id, ttl_seconds }.encode_to_vec())
+    (id.to_be_bytes().to_vec(), LeaseRecord { id, ttl_seconds, key_hash: 0 }.encode_to_vec())
 }
 
 fn database_of(buckets: impl IntoIterator<Item = (&'static [u8], Vec<Entry>)>) -> Vec<u8> {

@@ -139,8 +139,11 @@ fn lease_bucket(leases: Leases) -> Bucket {
     Bucket::computed(ids.len(), move |at| {
         let lease = leases.get(ids[at]).expect("the id is that of a lease");
         // Round up, so that the lease does not end before its holder expects.
-        let record =
-            LeaseRecord { id: lease.id.0, ttl_seconds: lease.ttl_ms.div_ceil(1000).cast_signed() };
+        let record = LeaseRecord {
+            id: lease.id.0,
+            ttl_seconds: lease.ttl_ms.div_ceil(1000).cast_signed(),
+            key_hash: lease.key_hash,
+        };
         (lease.id.0.to_be_bytes().to_vec(), record.encode_to_vec())
     })
 }

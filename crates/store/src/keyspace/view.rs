@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
     ITEM_BYTES, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, PastPage, Range, RangeEnd, RangeResult,
-    SortTarget, StoreError, StoreResult,
+    SHORT_VALUE_BYTES, SortTarget, StoreError, StoreResult,
 };
 
 use super::Keyspace;
@@ -391,7 +391,8 @@ impl<'a, 'r> Page<'a, 'r> {
 
     /// Returns `pair` as the response shows it.
     fn trimmed(&self, pair: Pair<'a>) -> Pair<'a> {
-        if self.range.keys_only { pair.without_value() } else { pair }
+        let is_spared = self.range.short_values && pair.value.len() <= SHORT_VALUE_BYTES;
+        if self.range.keys_only && !is_spared { pair.without_value() } else { pair }
     }
 
     fn is_exceeded_by(&self, pairs: usize, bytes: usize) -> bool {

@@ -87,7 +87,8 @@ impl Renewed {
 ///
 /// Invariants:
 /// - `renewed` has every lease that has been renewed. Its term is `term`, or is in `ended`.
-/// - `granted` has every other lease.
+/// - `of_keys` has every other key lease, and `granted` has the rest. They are apart so that the
+///   expiry of many keys does not delay that of a lock.
 /// - `firsts` has the deadline of the first lease in `renewed` of each term in `ended`.
 /// - `ended_hashes` is the wrapping sum of the hashes of `ended`.
 #[derive(Clone, Default)]
@@ -95,6 +96,7 @@ pub(super) struct Deadlines {
     /// The term of the last leader whose first entry has been applied.
     pub(super) term: Term,
     granted: Tree<Vec<Due>>,
+    of_keys: Tree<Vec<Due>>,
     firsts: Tree<Vec<FirstDue>>,
     renewed: Tree<Vec<Renewed>>,
     ended: Tree<Vec<EndedTerm>>,
@@ -116,14 +118,23 @@ impl Deadlines {
 
     /// Returns the earliest replicated deadline, including `extension`.
     pub(super) fn earliest(&self, extension: Extension) -> Option<ClusterTime> {
-        let granted = self.granted.iter().next().map(|due| due.0);
+        let unrenewed =
+            [&self.granted, &self.of_keys].map(|all| all.iter().next().map(|due| due.0));
         // The extension can change the order only among the terms that are due within its length.
         let latest = self.firsts.iter().next().map(|first| extension.apply(first.0, first.1));
         let firsts = self.firsts.iter().take_while(|first| Some(first.0) <= latest);
-        firsts.map(|first| extension.apply(first.0, first.1)).chain(granted).min()
+        firsts
+            .map(|first| extension.apply(first.0, first.1))
+            .chain(unrenewed.into_iter().flatten())
+            .min()
     }
 
-    /// Returns the leases whose replicated deadline, including `extension`, is before `time`.
+    /// Returns the key leases that have not been renewed, and whose deadline is before `time`.
+    pub(super) fn keys_before(&self, time: ClusterTime) -> impl Iterator<Item = LeaseId> {
+        self.of_keys.iter().take_while(move |due| due.0 < time).map(|due| due.1)
+    }
+
+    /// Returns the other leases whose replicated deadline, including `extension`, is before `time`.
     pub(super) fn before(
         &self,
         time: ClusterTime,
@@ -170,7 +181,7 @@ impl Deadlines {
 impl Deadlines {
     pub(super) fn insert(&mut self, lease: &LeaseRecord) {
         match lease.deadline {
-            Deadline::At(time) => _ = self.granted.insert(Due(time, lease.id)),
+            Deadline::At(time) => _ = self.unrenewed(lease).insert(Due(time, lease.id)),
             Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
                 renewed.insert(Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
             }),
@@ -179,11 +190,15 @@ impl Deadlines {
 
     pub(super) fn remove(&mut self, lease: &LeaseRecord) {
         match lease.deadline {
-            Deadline::At(time) => _ = self.granted.remove(&Due(time, lease.id)),
+            Deadline::At(time) => _ = self.unrenewed(lease).remove(&Due(time, lease.id)),
             Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
                 renewed.remove(&Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
             }),
         }
+    }
+
+    fn unrenewed(&mut self, lease: &LeaseRecord) -> &mut Tree<Vec<Due>> {
+        if lease.is_key_lease() { &mut self.of_keys } else { &mut self.granted }
     }
 
     /// Starts `term` at `timestamp`. Each lease that was last renewed in the previous term then has

@@ -7,7 +7,7 @@
 //! - The next leader cannot know those renewals. So its first entry makes every local deadline a
 //!   replicated one, a whole TTL after that entry. Later elections do not move it.
 //!
-//! A lease expires only when an `ExpireLease` entry names it, so every node deletes the same keys at
+//! A lease expires only through a log entry, so every node deletes the same keys at
 //! the same entry. The replica's `leases` module explains why the leader never proposes one early.
 //!
 //! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist
@@ -15,6 +15,10 @@
 //!
 //! Leases have no owner. A lease only counts against the share of the lease table that the granting
 //! account may use.
+//!
+//! A *key lease* is one that the node has made for the TTL of a key. It ends with its last key, so
+//! only the quota limits their number. Unless a client has renewed it, an `ExpireKeys` entry ends it
+//! together with the others that are due.
 
 mod deadlines;
 
@@ -36,6 +40,8 @@ use super::store::{Hash64, Keyed, Leaves, SelfKeyed, Tree};
 /// The hash seeds (domains) for the digest of a lease and for generated lease ids.
 const LEASE_DOMAIN: u64 = 20;
 const LEASE_ID_DOMAIN: u64 = 21;
+/// The number of bits in the id of a key lease that number the steps of its entry.
+const STEP_BITS: u32 = 16;
 
 /// One lease, as it is stored in memory and in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +57,27 @@ pub struct LeaseRecord {
     pub version: LogIndex,
     deadline: Deadline,
     pub(super) payer: Payer,
+    /// The [`key_hash`] of the key for which the node has made this lease, or 0 if a client has
+    /// granted it.
+    pub(super) key_hash: u64,
 }
 
-layout! { struct LeaseRecord { id, ttl_ms, version, deadline, payer } }
+layout! { struct LeaseRecord { id, ttl_ms, version, deadline, payer; #[since(7)] key_hash } }
+
+/// A lease that an entry will create.
+#[derive(Clone, Copy)]
+pub(crate) struct NewLease {
+    pub(crate) id: LeaseId,
+    pub(crate) ttl_ms: u64,
+    pub(crate) payer: Payer,
+    /// See [`LeaseRecord::key_hash`].
+    pub(crate) key_hash: u64,
+}
+
+/// Returns the number by which a key lease knows its key. It is never 0.
+pub(crate) fn key_hash(key: &[u8]) -> u64 {
+    Hash64::new(LEASE_DOMAIN).bytes(key).finish() | 1
+}
 
 /// The client that has granted a lease. The lease counts against that client's shares of the lease
 /// table.
@@ -92,7 +116,8 @@ impl Payer {
 /// All leases. Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `deadlines` has exactly the leases in `records`, and `grants` counts the leases in each share.
+/// - `deadlines` has exactly the leases in `records`, and `key_leases` counts those of keys.
+///   `grants` counts the others in each share.
 /// - `attachments` has exactly one item per stored key that has a lease. It is derived from the
 ///   keys, so it is not part of snapshots or digests. `attached_bytes` is the sum of their
 ///   `attachment_bytes`.
@@ -104,6 +129,7 @@ pub struct Leases {
     attachments: Tree<Vec<Attachment>>,
     attached_bytes: u64,
     grants: Tree<Vec<Grants>>,
+    key_leases: usize,
     digest: u64,
     /// The number of leases at which grants fail.
     pub(super) limit: u64,
@@ -117,6 +143,7 @@ impl Default for Leases {
             attachments: Tree::default(),
             attached_bytes: 0,
             grants: Tree::default(),
+            key_leases: 0,
             digest: 0,
             limit: DEFAULT_MAX_LEASES,
         }
@@ -139,6 +166,11 @@ impl Leases {
     /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.records.len()
+    }
+
+    /// Returns the number of leases that clients have granted. Only those count towards the limit.
+    pub fn count_granted(&self) -> u64 {
+        (self.len() - self.key_leases) as u64
     }
 
     /// Returns the number of leases at which grants fail, unless the quota allows fewer.
@@ -164,6 +196,16 @@ impl Leases {
     /// Returns the ids of all leases, in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
         self.records.iter().map(|lease| lease.id)
+    }
+
+    /// Returns the ids of the leases that clients have granted, in ascending order.
+    pub fn granted_ids(&self) -> impl Iterator<Item = LeaseId> {
+        self.records.iter().filter(|lease| !lease.is_key_lease()).map(|lease| lease.id)
+    }
+
+    /// Returns whether the node has made the lease `id` for a key.
+    pub(super) fn is_key_lease(&self, id: LeaseId) -> bool {
+        self.key_leases > 0 && self.get(id).is_some_and(LeaseRecord::is_key_lease)
     }
 
     /// Returns the keys that are attached to a lease, in key order.
@@ -195,8 +237,8 @@ impl Leases {
         self.deadlines.earliest(extension)
     }
 
-    /// Returns the leases whose deadline the log determines and is before `time`. The deadlines
-    /// include `extension`.
+    /// Returns the leases whose deadline the log determines and is before `time`, except for
+    /// those of [`Leases::expired_keys`]. The deadlines include `extension`.
     ///
     /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
     /// TTL may have been taken almost a millisecond less than the TTL apart.
@@ -206,6 +248,11 @@ impl Leases {
         extension: Extension,
     ) -> impl Iterator<Item = LeaseId> {
         self.deadlines.before(time, extension)
+    }
+
+    /// Returns the key leases that no client has renewed, and whose deadline is before `time`.
+    pub fn expired_keys(&self, time: ClusterTime) -> impl Iterator<Item = LeaseId> {
+        self.deadlines.keys_before(time)
     }
 
     /// Returns the number of leases whose deadline only the leader knows.
@@ -227,7 +274,7 @@ impl Leases {
     /// `payer` has used up one of its shares.
     pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> StoreResult {
         let limit = self.limit.min(max_leases);
-        let free = limit.saturating_sub(self.len() as u64);
+        let free = limit.saturating_sub(self.count_granted());
         let allowance = payer.shares().fold(free, |free, (account, share)| {
             account.allowance(self.grants.get(&share).map_or(0, |grants| grants.count), free)
         });
@@ -258,6 +305,20 @@ impl Leases {
         Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
     }
 
+    /// Returns an unused positive id for the key lease of the step with the number `step` in the
+    /// entry at `index`. The ids rise, so that the tables grow at their ends, which are in the cache.
+    pub(super) fn new_key_lease_id(
+        &self,
+        cluster: ClusterId,
+        index: LogIndex,
+        step: usize,
+    ) -> LeaseId {
+        let base = Hash64::new(LEASE_ID_DOMAIN).bytes(&cluster.0.to_le_bytes()).finish();
+        let numbers = (index.0..).map(|index| base.wrapping_add(index << STEP_BITS | step as u64));
+        let mut ids = numbers.map(|number| LeaseId(number.cast_signed() & i64::MAX));
+        ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused")
+    }
+
     /// Returns a hash of the limit and all leases. It does not depend on the order in which they
     /// were granted.
     pub fn digest(&self) -> u64 {
@@ -273,14 +334,14 @@ impl Leases {
     /// Returns the most bytes that all leases take in a snapshot.
     pub(super) fn snapshot_bytes(&self) -> u64 {
         // The size of the largest encoded lease, which is one whose caller has an IPv6 address.
-        const ITEM_BYTES: u64 = 82;
+        const ITEM_BYTES: u64 = 90;
         const TERM_BYTES: u64 = 21;
         ITEM_BYTES * self.len() as u64 + TERM_BYTES * self.deadlines.count_ended() as u64
     }
 
     /// Returns the current usage of the limit on the number of leases.
     pub(super) fn resource(&self) -> ResourceUsage {
-        ResourceUsage { name: "leases".to_owned(), used: self.len() as u64, limit: self.limit }
+        ResourceUsage { name: "leases".to_owned(), used: self.count_granted(), limit: self.limit }
     }
 }
 
@@ -289,18 +350,12 @@ impl Leases {
     /// Adds a lease that the entry at the index `version` has granted at `timestamp`.
     ///
     /// # Panics
-    /// If `id` did not come from [`Leases::new_id`].
-    pub(super) fn grant(
-        &mut self,
-        id: LeaseId,
-        ttl_ms: u64,
-        payer: Payer,
-        version: LogIndex,
-        timestamp: ClusterTime,
-    ) {
+    /// If its id is in use.
+    pub(super) fn grant(&mut self, lease: NewLease, version: LogIndex, timestamp: ClusterTime) {
+        let NewLease { id, ttl_ms, payer, key_hash } = lease;
         let deadline = Deadline::At(timestamp.plus(Duration::from_millis(ttl_ms)));
         assert!(
-            self.insert(LeaseRecord { id, ttl_ms, version, deadline, payer }),
+            self.insert(LeaseRecord { id, ttl_ms, version, deadline, payer, key_hash }),
             "the lease id {id} is not free"
         );
     }
@@ -317,7 +372,8 @@ impl Leases {
         self.records.insert(lease);
         self.deadlines.insert(&lease);
         self.digest = self.digest.wrapping_add(lease.hash());
-        for (_, share) in lease.payer.shares() {
+        self.key_leases += usize::from(lease.is_key_lease());
+        for share in lease.shares() {
             if self.grants.update(&share, |grants| grants.count += 1).is_none() {
                 self.grants.insert(Grants { share, count: 1 });
             }
@@ -337,7 +393,9 @@ impl Leases {
         let Some(&before) = self.get(id) else { return false };
         let after = LeaseRecord { version, deadline: Deadline::RenewedIn(self.term()), ..before };
         self.deadlines.remove(&before);
-        self.replace(&before, after);
+        self.records.insert(after);
+        self.deadlines.insert(&after);
+        self.digest = self.digest.wrapping_sub(before.hash()).wrapping_add(after.hash());
         true
     }
 
@@ -347,30 +405,27 @@ impl Leases {
         self.deadlines.begin_term(term, timestamp);
     }
 
-    /// Gives every lease a whole TTL from `timestamp`, and forgets the terms. This takes linear time.
-    pub(super) fn restart(&mut self, timestamp: ClusterTime) {
-        self.deadlines = Deadlines::default();
-        for before in self.records.clone().iter() {
-            let deadline = Deadline::At(timestamp.plus(Duration::from_millis(before.ttl_ms)));
-            self.replace(before, LeaseRecord { version: LogIndex::ZERO, deadline, ..*before });
+    /// Gives every lease a whole TTL from `timestamp`, and forgets the terms. Unless the cluster
+    /// `has_key_leases`, those become granted ones. This takes linear time.
+    pub(super) fn restart(&mut self, timestamp: ClusterTime, has_key_leases: bool) {
+        let records = std::mem::take(&mut self.records);
+        let (attachments, attached_bytes) =
+            (std::mem::take(&mut self.attachments), self.attached_bytes);
+        *self = Self { attachments, attached_bytes, limit: self.limit, ..Self::default() };
+        for &LeaseRecord { id, ttl_ms, payer, key_hash, .. } in records.iter() {
+            let key_hash = if has_key_leases { key_hash } else { 0 };
+            self.grant(NewLease { id, ttl_ms, payer, key_hash }, LogIndex::ZERO, timestamp);
         }
     }
 
-    /// Replaces the record `before` with `after`. The caller must already have removed `before`
-    /// from `self.deadlines`.
-    fn replace(&mut self, before: &LeaseRecord, after: LeaseRecord) {
-        self.records.insert(after);
-        self.deadlines.insert(&after);
-        self.digest = self.digest.wrapping_sub(before.hash()).wrapping_add(after.hash());
-    }
-
     /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same
-    /// log entry.
-    pub(super) fn remove(&mut self, id: LeaseId) {
-        let Some(lease) = self.records.remove(&id) else { return };
+    /// log entry. Returns whether the lease had been renewed.
+    pub(super) fn remove(&mut self, id: LeaseId) -> bool {
+        let Some(lease) = self.records.remove(&id) else { return false };
         self.deadlines.remove(&lease);
         self.digest = self.digest.wrapping_sub(lease.hash());
-        for (_, share) in lease.payer.shares() {
+        self.key_leases -= usize::from(lease.is_key_lease());
+        for share in lease.shares() {
             let left = self.grants.update(&share, |grants| {
                 grants.count -= 1;
                 grants.count
@@ -379,6 +434,7 @@ impl Leases {
                 self.grants.remove(&share);
             }
         }
+        matches!(lease.deadline, Deadline::RenewedIn(_))
     }
 
     /// Records that `key` is attached to a lease. Does nothing for [`LeaseId::NONE`].
@@ -420,6 +476,16 @@ impl Leases {
 }
 
 impl LeaseRecord {
+    /// Returns whether the node has made this lease for the TTL of a key.
+    pub fn is_key_lease(&self) -> bool {
+        self.key_hash != 0
+    }
+
+    /// Returns the shares of the lease table that this lease counts against.
+    fn shares(self) -> impl Iterator<Item = Share> {
+        self.payer.shares().filter(move |_| !self.is_key_lease()).map(|(_, share)| share)
+    }
+
     pub(super) fn hash(&self) -> u64 {
         let Payer { account, caller: Caller { client, connection }, caller_address } = self.payer;
         let (kind, deadline) = match self.deadline {
@@ -437,6 +503,7 @@ impl LeaseRecord {
             connection.0,
         ];
         let hash = Hash64::new(LEASE_DOMAIN).numbers(&fields);
+        let hash = if self.is_key_lease() { hash.number(self.key_hash) } else { hash };
         let Some(address) = caller_address else { return hash.finish() };
         let hash = hash.number(address.port().into());
         match address.ip() {
@@ -465,61 +532,4 @@ impl Keyed for Grants {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn payer([account, client, connection]: [u64; 3]) -> Payer {
-        let caller = Caller { client: Account(client), connection: Account(connection) };
-        Payer { account: Account(account), caller, caller_address: None }
-    }
-
-    /// Grants leases for these accounts until one is rejected, and returns how many they got.
-    fn fill(leases: &mut Leases, accounts: [u64; 3]) -> usize {
-        let before = leases.len();
-        while leases.check_capacity(payer(accounts), u64::MAX).is_ok() {
-            leases.grant(
-                LeaseId(leases.len() as i64 + 1),
-                500,
-                payer(accounts),
-                LogIndex(1),
-                ClusterTime::ZERO,
-            );
-        }
-        leases.len() - before
-    }
-
-    #[test]
-    fn one_identity_cannot_fill_the_lease_table() {
-        let mut leases = Leases { limit: 4096, ..Leases::default() };
-        assert_eq!([[1, 0, 0], [0, 0, 0]].map(|accounts| fill(&mut leases, accounts)), [3840, 256]);
-        assert_eq!(
-            leases.check_capacity(payer([2, 0, 0]), u64::MAX),
-            Err(StoreError::TooManyLeases { limit: 4096 })
-        );
-        leases.remove(LeaseId(1));
-        assert!(leases.check_capacity(payer([1, 0, 0]), u64::MAX).is_err());
-        assert_eq!(leases.check_capacity(payer([2, 0, 0]), u64::MAX), Ok(()));
-    }
-
-    #[test]
-    fn callers_divide_the_share_of_their_proxy() {
-        let mut leases = Leases { limit: 4096, ..Leases::default() };
-        // One connection, another of the same client, another client, and the first caller named by
-        // another identity.
-        let taken = [[1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 1, 1]]
-            .map(|accounts| fill(&mut leases, accounts));
-        assert_eq!(taken, [3375, 210, 224, 236]);
-        (1..=4096).for_each(|id| leases.remove(LeaseId(id)));
-        assert_eq!(leases.grants.len(), 0);
-    }
-
-    #[test]
-    fn generated_id_is_positive_and_skips_an_id_in_use() {
-        let mut leases = Leases::default();
-        for _ in 0..20 {
-            let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
-            assert!(id.0 > 0);
-            leases.grant(id, 500, Payer::default(), LogIndex(1), ClusterTime::ZERO);
-        }
-    }
-}
+mod tests;

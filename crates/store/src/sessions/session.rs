@@ -339,11 +339,14 @@ pub(crate) fn kept_bytes(summary: &Summary) -> u64 {
 /// number. An accidental collision has a probability of 2^-64.
 fn fingerprint(operation: &Operation) -> u64 {
     let hash = Hash64::new(FINGERPRINT_DOMAIN);
+    let with_ttl = |ttl_ms: Option<u64>| ttl_ms.map_or(hash, |ms| hash.number(u64::MAX).number(ms));
     match operation {
-        Operation::Put { key, value } => hash.bytes(key).number(1).bytes(value),
+        Operation::Put { key, value, ttl_ms } => {
+            with_ttl(*ttl_ms).bytes(key).number(1).bytes(value)
+        }
         Operation::Delete { key } => hash.bytes(key).number(2),
-        Operation::CompareAndSet { key, expected, new } => {
-            hash.bytes(key).number(3).option(expected.as_deref()).bytes(new)
+        Operation::CompareAndSet { key, expected, new, ttl_ms } => {
+            with_ttl(*ttl_ms).bytes(key).number(3).option(expected.as_deref()).bytes(new)
         }
         Operation::CloseSession { client } => hash_client(hash.number(4), client),
         other => hash.number(5).bytes(&to_bytes(other)),

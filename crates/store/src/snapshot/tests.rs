@@ -23,9 +23,14 @@ fn example(pairs: u64) -> StateMachine {
         let client = if number % 3 == 0 { &ephemeral } else { &named };
         let value = Bytes::from(vec![7; (number * 37 % 900) as usize]);
         let operation = match number % 5 {
-            0 => Operation::CompareAndSet { key: key(number / 2), expected: None, new: value },
+            0 => Operation::CompareAndSet {
+                key: key(number / 2),
+                expected: None,
+                new: value,
+                ttl_ms: None,
+            },
             1 => Operation::Delete { key: key(number / 3) },
-            _ => Operation::Put { key: key(number), value },
+            _ => Operation::Put { key: key(number), value, ttl_ms: None },
         };
         state.apply(LogIndex(number), born, write(client, number, operation));
     }
@@ -77,7 +82,8 @@ fn restored_state_behaves_like_the_original() {
     for number in 390..450 {
         let index = state.index().next();
         let timestamp = ClusterTime(number + 400);
-        let put = Operation::Put { key: key(number), value: Bytes::from_static(b"later") };
+        let put =
+            Operation::Put { key: key(number), value: Bytes::from_static(b"later"), ttl_ms: None };
         let command = write(&named, number, put);
         let responses =
             [&mut state, &mut read].map(|state| state.apply(index, timestamp, command.clone()));
@@ -97,7 +103,11 @@ fn snapshot_shows_no_change_made_while_it_is_written() {
     while let Some(slice) = writer.next_slice(64) {
         bytes.extend_from_slice(&slice);
         sequence += 1;
-        let put = Operation::Put { key: key(sequence % 600), value: Bytes::from_static(b"new") };
+        let put = Operation::Put {
+            key: key(sequence % 600),
+            value: Bytes::from_static(b"new"),
+            ttl_ms: None,
+        };
         let named = ClientId::Named(ClientName::new(b"another").unwrap());
         let index = state.index().next();
         state.apply(index, state.cluster_time(), write(&named, sequence, put));
@@ -202,7 +212,7 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
         caller: Default::default(),
         caller_address: "[2001:db8::7]:1".parse().ok(),
     };
-    let short = Operation::Put { key: "short".into(), value: "value".into() };
+    let short = Operation::Put { key: "short".into(), value: "value".into(), ttl_ms: None };
     for (sequence, operation) in (1..).zip([grant, short]) {
         state.apply(
             state.index().next(),
@@ -219,9 +229,11 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
         [&b"short"[..], &key(59)].map(|key| state.keyspace.store.pair(key).unwrap());
     let deleted =
         state.changes().since(Revision::FIRST, 0).find_map(|change| change.previous()).unwrap();
-    let Command::Write { write: retry, .. } =
-        write(&client, 2, Operation::Put { key: "short".into(), value: "value".into() })
-    else {
+    let Command::Write { write: retry, .. } = write(
+        &client,
+        2,
+        Operation::Put { key: "short".into(), value: "value".into(), ttl_ms: None },
+    ) else {
         unreachable!()
     };
     let leases = state.leases.clone().into_leaves().1.next().unwrap();

@@ -49,7 +49,7 @@ impl Driver {
 
     pub(super) fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Revision {
         assert_eq!(
-            self.run(Operation::Put { key: key.into(), value: value.into() }),
+            self.run(Operation::Put { key: key.into(), value: value.into(), ttl_ms: None }),
             Outcome::Done
         );
         self.state.revision()

@@ -21,7 +21,7 @@ fn user(name: &str) -> Author {
 }
 
 fn set(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
-    Operation::Put { key: key.into(), value: value.into() }
+    Operation::Put { key: key.into(), value: value.into(), ttl_ms: None }
 }
 
 fn compacted(oldest: u64) -> StoreError {

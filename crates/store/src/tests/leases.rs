@@ -8,7 +8,7 @@ use kvstore_core::types::{LeaseId, Term};
 use kvstore_protocol::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 use super::*;
-use crate::lease::{Extension, Payer};
+use crate::lease::{Extension, NewLease, Payer};
 
 const LEASE: LeaseId = LeaseId(7);
 
@@ -179,7 +179,7 @@ fn key_belongs_to_the_lease_of_its_last_put() {
         applier.attach(LEASE, key);
     }
     applier.outcome(Operation::Delete { key: "deleted".into() });
-    applier.outcome(Operation::Put { key: "detached".into(), value: "".into() });
+    applier.outcome(Operation::Put { key: "detached".into(), value: "".into(), ttl_ms: None });
     applier.outcome(Operation::Txn(
         Txn::default().then(Put { lease: None, ..Put::new("kept", "new") }),
     ));
@@ -202,7 +202,10 @@ fn release_ends_its_lease_and_says_whether_that_still_had_the_key() {
     for (change, expected) in [
         (None, Outcome::Done),
         (Some(Operation::Delete { key: "lock".into() }), Outcome::NotFound),
-        (Some(Operation::Put { key: "lock".into(), value: "".into() }), Outcome::NotFound),
+        (
+            Some(Operation::Put { key: "lock".into(), value: "".into(), ttl_ms: None }),
+            Outcome::NotFound,
+        ),
     ] {
         applier.grant(LEASE, 500);
         applier.attach(LEASE, "lock");
@@ -376,7 +379,11 @@ fn size_of_the_largest_leases_in_a_snapshot_is_predicted() {
     let payer =
         Payer { caller_address: Some("[2001:db8::1]:1".parse().unwrap()), ..Payer::default() };
     (1..=3).for_each(|id| {
-        applier.machine.leases.grant(LeaseId(id), 500, payer, LogIndex(1), ClusterTime::ZERO)
+        applier.machine.leases.grant(
+            NewLease { id: LeaseId(id), ttl_ms: 500, payer, key_hash: 1 },
+            LogIndex(1),
+            ClusterTime::ZERO,
+        )
     });
     applier.apply(Command::RenewLeases(vec![LeaseId(1)]));
     applier.elect();

@@ -21,6 +21,7 @@ mod bounds;
 mod driver;
 mod history;
 mod inspection;
+mod key_leases;
 mod leases;
 mod life;
 mod model;
@@ -117,11 +118,15 @@ fn write(client: &ClientId, sequence: u64, operation: Operation) -> Write {
 /// Returns a put to a key that is unique to `client` and `sequence`.
 fn put(client: &ClientId, sequence: u64) -> Write {
     let key = Bytes::from(format!("{client} {sequence}"));
-    write(client, sequence, Operation::Put { key, value: Bytes::from_static(b"value") })
+    write(
+        client,
+        sequence,
+        Operation::Put { key, value: Bytes::from_static(b"value"), ttl_ms: None },
+    )
 }
 
 fn put_of(client: &ClientId, key: Bytes, value: Bytes) -> Write {
-    write(client, 1, Operation::Put { key, value })
+    write(client, 1, Operation::Put { key, value, ttl_ms: None })
 }
 
 /// Returns the command for a write that `account` sent without naming a user.
@@ -135,7 +140,12 @@ fn acknowledging(write: Write, acknowledged: u64) -> Write {
 
 fn compare_and_set(expected: Option<&'static str>, new: &'static str) -> Operation {
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
-    Operation::CompareAndSet { key: bytes("key"), expected: expected.map(bytes), new: bytes(new) }
+    Operation::CompareAndSet {
+        key: bytes("key"),
+        expected: expected.map(bytes),
+        new: bytes(new),
+        ttl_ms: None,
+    }
 }
 
 /// Returns the result of a write after which the store has seen `changes` changes. So do the next
@@ -196,7 +206,7 @@ fn sequence_number_reused_for_another_write_is_rejected() {
     let value = Bytes::from_static(b"value");
     assert_eq!(applier.write(write(&client, 1, compare_and_set(Some(""), "value"))), REUSED);
     assert_eq!(
-        applier.write(write(&client, 1, Operation::Put { key: key.clone(), value })),
+        applier.write(write(&client, 1, Operation::Put { key: key.clone(), value, ttl_ms: None })),
         REUSED
     );
     assert_eq!(applier.write(write(&client, 1, Operation::Delete { key })), REUSED);
@@ -404,7 +414,7 @@ fn invalid_write_is_rejected_without_consulting_the_state() {
     assert_matches!(check_write(&sized(1, MAX_VALUE_BYTES + 1)), Err(RequestError::TooLarge(_)));
     let key = bytes(1);
     let expected = Some(bytes(MAX_VALUE_BYTES + 1));
-    let compare = Operation::CompareAndSet { key, expected, new: bytes(1) };
+    let compare = Operation::CompareAndSet { key, expected, new: bytes(1), ttl_ms: None };
     assert_matches!(check_write(&write(&client, 1, compare)), Err(RequestError::TooLarge(_)));
     let mut applier = Applier::new();
     assert!(is_malformed(&applier.put(&client, 0)));
@@ -509,7 +519,11 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
         Just(compare_and_set(None, "a")),
         Just(compare_and_set(Some("a"), "b")),
         Just(Operation::Delete { key: Bytes::from_static(b"key") }),
-        Just(Operation::Put { key: Bytes::from_static(b"key"), value: Bytes::from(vec![7; 1500]) }),
+        Just(Operation::Put {
+            key: Bytes::from_static(b"key"),
+            value: Bytes::from(vec![7; 1500]),
+            ttl_ms: None
+        }),
     ];
     let numbers = (0..9_u64, 0..5_u64);
     let write = (0..3_u64, client.clone(), numbers, operation).prop_map(

@@ -149,7 +149,9 @@ impl Model {
 
     fn write(&mut self, operation: &Operation) -> Outcome {
         match operation.clone() {
-            Operation::Put { key, value } => self.short(Txn::default().then(Put::new(key, value))),
+            Operation::Put { key, value, .. } => {
+                self.short(Txn::default().then(Put::new(key, value)))
+            }
             Operation::Delete { key } => {
                 self.short(Txn::default().then(DeleteRange::new(KeyRange::key(key))))
             }
@@ -328,6 +330,7 @@ fn range() -> impl Strategy<Value = Range> {
                 modified,
             )| {
                 Range {
+                    short_values: false,
                     keys,
                     revision,
                     limit,
@@ -366,7 +369,7 @@ fn txn(depth: u32) -> BoxedStrategy<Txn> {
     let mut op = prop_oneof![
         3 => range().prop_map(Op::Range),
         3 => put
-            .prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous })),
+            .prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous, ttl_ms: None })),
         1 => (keys(), any::<bool>())
             .prop_map(|(keys, previous)| Op::Delete(DeleteRange { keys, previous })),
     ]
@@ -392,7 +395,7 @@ fn action() -> impl Strategy<Value = Action> {
     let max_bytes = select(&[0, 500, 50_000, u64::MAX, u64::MAX][..]);
     prop_oneof![
         30 => (key(), value())
-            .prop_map(|(key, value)| Action::Write(Operation::Put { key, value })),
+            .prop_map(|(key, value)| Action::Write(Operation::Put { key, value, ttl_ms: None })),
         5 => key().prop_map(|key| Action::Write(Operation::Delete { key })),
         12 => (key(), select(&[0, 1, -7, i64::MAX, i64::MIN][..]))
             .prop_map(|(key, amount)| Action::Write(Operation::Add { key, amount, ttl_ms: None })),

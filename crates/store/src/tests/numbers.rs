@@ -30,7 +30,7 @@ fn rules_of_version_6_apply_from_its_entry_on_also_after_a_snapshot() {
         for _ in 0..2 {
             driver.txn(Txn::default().then(Put::new("key", "old").with_lease(lease)));
             let (expected, new) = (Some("old".into()), "41\n".into());
-            driver.run(Operation::CompareAndSet { key: "key".into(), expected, new });
+            driver.run(Operation::CompareAndSet { key: "key".into(), expected, new, ttl_ms: None });
             assert_eq!(lease_of(&driver, "key"), kept);
             assert_eq!(driver.run(add("key", None)), sum);
             driver.restart();

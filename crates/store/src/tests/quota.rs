@@ -36,7 +36,7 @@ impl Driver {
 }
 
 fn put(key: &'static str, bytes: usize) -> Operation {
-    Operation::Put { key: key.into(), value: vec![0; bytes].into() }
+    Operation::Put { key: key.into(), value: vec![0; bytes].into(), ttl_ms: None }
 }
 
 fn replace_prefix(prefix: &'static str, key: &'static str, bytes: usize) -> Operation {

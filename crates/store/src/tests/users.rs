@@ -285,10 +285,18 @@ fn each_use_of_a_key_needs_its_access_in_both_branches_and_at_every_depth() {
                 },
                 reads,
             ),
-            (request(Operation::Put { key: key.into(), value: value.clone() }), writes),
+            (
+                request(Operation::Put { key: key.into(), value: value.clone(), ttl_ms: None }),
+                writes,
+            ),
             (request(Operation::Delete { key: key.into() }), writes),
             (
-                request(Operation::CompareAndSet { key: key.into(), expected: None, new: value }),
+                request(Operation::CompareAndSet {
+                    key: key.into(),
+                    expected: None,
+                    new: value,
+                    ttl_ms: None,
+                }),
                 reads && writes,
             ),
             (request(Operation::Add { key: key.into(), amount: 1, ttl_ms: None }), reads && writes),
@@ -467,8 +475,12 @@ fn denied_write_changes_nothing_and_can_be_retried_after_a_login() {
 
 #[test]
 fn cached_result_with_a_value_is_denied_to_another_user() {
-    let compare =
-        Operation::CompareAndSet { key: "rw/k".into(), expected: None, new: Bytes::new() };
+    let compare = Operation::CompareAndSet {
+        key: "rw/k".into(),
+        expected: None,
+        new: Bytes::new(),
+        ttl_ms: None,
+    };
     let txn = Operation::Txn(Txn::default().then(Put::new("rw/k", "").with_previous(true)));
     let add = Operation::Add { key: "rw/k".into(), amount: 1, ttl_ms: None };
     for client in [ephemeral(0, 1), named("rw/job")] {
@@ -476,7 +488,11 @@ fn cached_result_with_a_value_is_denied_to_another_user() {
             let mut driver = Driver::with_users();
             driver.change(grant("bob", KeyRange::prefix("rw/"), Access::Write)).unwrap();
             driver
-                .run_as_root(Operation::Put { key: "rw/k".into(), value: "4711".into() })
+                .run_as_root(Operation::Put {
+                    key: "rw/k".into(),
+                    value: "4711".into(),
+                    ttl_ms: None,
+                })
                 .unwrap();
             let first = write(&client, 1, operation.clone());
             verdict(driver.write_as(user("alice"), &first)).unwrap();

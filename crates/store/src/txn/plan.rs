@@ -1,8 +1,10 @@
 //! Decides what a write will do, without changing the state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, CompareTarget, KeyRange, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
@@ -11,11 +13,11 @@ use kvstore_wire::MAX_VALUE_BYTES;
 use smallvec::SmallVec;
 
 use crate::keyspace::{Budget, Keyspace};
-use crate::lease::Payer;
+use crate::lease::{NewLease, Payer, key_hash};
 use crate::sessions::Summary;
 use crate::store::{Pair, Span, Spans, put_varint};
 use crate::users::Table;
-use crate::{Leases, number};
+use crate::{Leases, StateMachine, number};
 
 /// One change to the state. Performing it cannot fail.
 #[derive(Clone)]
@@ -31,12 +33,8 @@ pub(crate) enum Step {
     DeleteAll(Span),
     /// Deletes all keys of a lease that has at least one.
     DeleteLeased(LeaseId),
-    GrantLease {
-        id: LeaseId,
-        ttl_ms: u64,
-        payer: Payer,
-    },
-    /// Removes a lease that has no keys.
+    GrantLease(NewLease),
+    /// Removes a lease that has no keys, unless it has ended with its last key.
     RemoveLease(LeaseId),
     SetLeaseLimit(u64),
     Compact(Revision),
@@ -51,7 +49,10 @@ pub(crate) enum Step {
 /// The changes that a log entry will make, in order. All changes to keys form one revision.
 #[derive(Clone, Default)]
 pub(crate) struct Plan {
-    pub(crate) steps: SmallVec<Step, 1>,
+    pub(crate) steps: SmallVec<Step, 2>,
+    /// The existing key leases to which a step attaches a key. They must not end if an earlier step
+    /// takes their last key.
+    pub(crate) needed_leases: BTreeSet<LeaseId>,
     /// The work that planning has done by examining keys.
     pub(crate) budget: Budget,
 }
@@ -59,7 +60,27 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns a plan with a single step.
     pub(crate) fn of(step: Step) -> Self {
-        Self { steps: SmallVec::from([step]), budget: Budget::default() }
+        let mut plan = Self::default();
+        plan.steps.push(step);
+        plan
+    }
+
+    /// Adds a put of `key` with `lease`. With a TTL, the key instead gets a new lease, which
+    /// `account` has asked for.
+    pub(crate) fn put(
+        &mut self,
+        (state, account): (&StateMachine, Account),
+        (key, value): (Bytes, Bytes),
+        mut lease: LeaseId,
+        ttl_ms: Option<u64>,
+    ) {
+        if let Some(ttl_ms) = ttl_ms {
+            lease = state.leases.new_key_lease_id(state.cluster, state.index, self.steps.len());
+            let payer = Payer { account, ..Payer::default() };
+            let new = NewLease { id: lease, ttl_ms, payer, key_hash: key_hash(&key) };
+            self.steps.push(Step::GrantLease(new));
+        }
+        self.steps.push(Step::Put { key, value, lease });
     }
 
     /// Returns whether the plan changes a key, and so creates a revision.
@@ -80,20 +101,24 @@ impl Plan {
     /// Returns whether the plan's work is certain to be small, apart from handling the bytes of its
     /// log entry.
     pub(crate) fn is_small(&self) -> bool {
-        !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
+        match &self.steps[..] {
+            [Step::GrantLease(_), Step::Put { .. }] => true,
+            steps => !matches!(steps, [Step::DeleteAll(_)] | [_, _, ..]),
+        }
     }
 
-    /// Plans a transaction that `check_txn` has accepted. A put may attach its key only to one of
-    /// `leases`, and a range may read no revision below `oldest`.
+    /// Plans a transaction of `account` that `check_txn` has accepted. A range may read no revision
+    /// below `oldest`.
     pub(crate) fn txn(
-        keyspace: &Keyspace,
+        state: &StateMachine,
+        account: Account,
         txn: &Txn,
-        leases: &Leases,
         oldest: Revision,
     ) -> (Self, Summary) {
         let mut planner = Planner {
-            keyspace,
-            leases,
+            state,
+            account,
+            keyspace: state.readable(),
             plan: Self { budget: Budget::starting_at(oldest), ..Self::default() },
             trace: Vec::new(),
             deleted: Spans::default(),
@@ -114,14 +139,16 @@ impl Plan {
         }
     }
 
-    /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key
+    /// Plans the end of leases that are revoked or have expired. It deletes the keys of each in key
     /// order.
-    pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
+    pub(crate) fn end_leases(leases: &Leases, ids: impl IntoIterator<Item = LeaseId>) -> Self {
         let mut plan = Self::default();
-        if leases.keys(id).next().is_some() {
-            plan.steps.push(Step::DeleteLeased(id));
+        for id in ids {
+            if leases.keys(id).next().is_some() {
+                plan.steps.push(Step::DeleteLeased(id));
+            }
+            plan.steps.push(Step::RemoveLease(id));
         }
-        plan.steps.push(Step::RemoveLease(id));
         plan
     }
 
@@ -147,8 +174,9 @@ impl Plan {
 /// ones. That state is enough for puts and deletes too, because a valid transaction never puts a
 /// key that another of its operations writes.
 struct Planner<'a> {
+    state: &'a StateMachine,
+    account: Account,
     keyspace: &'a Keyspace,
-    leases: &'a Leases,
     plan: Plan,
     /// See [`Summary::Txn`].
     trace: Vec<u8>,
@@ -234,10 +262,14 @@ impl Planner<'_> {
         let lease = match put.lease {
             None => store.pair(&key).ok_or(StoreError::KeyNotFound)?.lease,
             Some(LeaseId::NONE) => LeaseId::NONE,
-            Some(lease) if self.leases.contains(lease) => lease,
-            Some(lease) => return Err(StoreError::LeaseNotFound(lease)),
+            Some(id) => {
+                if self.state.leases.get(id).ok_or(StoreError::LeaseNotFound(id))?.is_key_lease() {
+                    self.plan.needed_leases.insert(id);
+                }
+                id
+            }
         };
-        self.plan.steps.push(Step::Put { key, value, lease });
+        self.plan.put((self.state, self.account), (key, value), lease, put.ttl_ms);
         Ok(())
     }
 

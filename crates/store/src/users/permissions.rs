@@ -255,7 +255,7 @@ impl Permissions<'_> {
                 Need::unless(may_read_lease(*id), || Need::ReadLease(*id))
             }
             Subject::Leases => {
-                Need::unless(self.leases.ids().all(may_read_lease), || Need::ReadLeases)
+                Need::unless(self.leases.granted_ids().all(may_read_lease), || Need::ReadLeases)
             }
             Subject::Users(UserQuery::RolesOf(user)) if user == self.name => Ok(()),
             Subject::Users(UserQuery::GrantsOf(role))
@@ -270,7 +270,9 @@ impl Permissions<'_> {
 
     fn check_write(&self, write: &Write) -> Result<(), Need> {
         match &write.operation {
-            Operation::Put { key, .. } | Operation::Delete { key } => self.check_write_key(key),
+            Operation::Put { key, .. }
+            | Operation::Delete { key }
+            | Operation::SetTtl { key, .. } => self.check_write_key(key),
             Operation::CompareAndSet { key, .. } | Operation::Add { key, .. } => {
                 self.check_write_key(key).and_then(|()| self.check_read_key(key))
             }

@@ -4,7 +4,10 @@ mod add;
 mod faults;
 mod mirror;
 mod operations;
+mod registration;
 mod replacement;
+mod shared_locks;
+mod ttl;
 mod update;
 
 use std::time::Duration;

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
-use kvstore_client::{Client, Error, MirrorSnapshot, Put, Txn};
+use kvstore_client::{Client, Consistency, Error, MirrorSnapshot, Put, Txn};
 use kvstore_test_cluster::TestCluster;
 use kvstore_testkit::setup::eventually;
 
@@ -167,4 +167,47 @@ fn async_mirror_wakes_its_task() -> TestResult {
     })?;
     assert_eq!(contents(&snapshot), [("c/key", "value")]);
     Ok(())
+}
+
+#[test]
+fn stale_mirror_opens_without_a_leader_even_with_a_password_and_later_follows_again() -> TestResult
+{
+    let cluster = TestCluster::start(3);
+    let open = cluster.client();
+    open.add_user_with_prefix("app", Some(b"secret"), "c/", kvstore_client::Access::ReadWrite)?;
+    open.enable_auth(Some(b"root"))?;
+    let user = |password| cluster.client_with(|options| options.with_user("app", password));
+    let writer = user("secret");
+    writer.put("c/a", "old")?;
+    assert!(
+        user("secret")
+            .with_consistency(Consistency::Stale)
+            .mirror("c/")?
+            .snapshot()?
+            .get("c/a")
+            .is_some()
+    );
+    let survivor = cluster.leader();
+    let others = Vec::from_iter(cluster.node_ids().into_iter().filter(|id| *id != survivor));
+    others.iter().for_each(|id| cluster.kill(*id));
+
+    let (client, guesser) = (user("secret"), user("wrong"));
+    assert!(client.with_timeout(SHORT).mirror("c/").unwrap_err().is_transient());
+    let stale = client.with_consistency(Consistency::Stale);
+    assert_eq!(stale.mirror("other/").unwrap_err().code(), "forbidden");
+    assert_eq!(
+        guesser.with_consistency(Consistency::Stale).get("c/a").unwrap_err().code(),
+        "forbidden"
+    );
+    assert!(stale.with_timeout(SHORT).try_lock("c/job", LONG).is_err());
+    let mirror = stale.mirror("c/")?;
+    assert_eq!(
+        (contents(&mirror.snapshot()?), mirror.is_connected()),
+        (vec![("c/a", "old")], false)
+    );
+
+    others.iter().for_each(|id| cluster.restart(*id));
+    let revision = writer.put("c/a", "new")?.revision;
+    assert_eq!(mirror.wait_for_revision(revision)?.get_text("c/a")?, Some("new"));
+    Ok(eventually("the connection", || (mirror.is_connected()).then_some(()))?)
 }

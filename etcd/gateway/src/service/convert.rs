@@ -159,7 +159,9 @@ fn store_status(error: StoreError) -> Status {
         | StoreError::TooManyWatches { .. }
         | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, Error::Store(error)),
         // etcd's API has no condition on a number.
-        StoreError::NotANumber => with_text(Code::INTERNAL, Error::Store(error)),
+        StoreError::NotANumber | StoreError::KeyHasLease(_) => {
+            with_text(Code::INTERNAL, Error::Store(error))
+        }
     }
 }
 

@@ -79,7 +79,7 @@ pub fn put(request: &PutRequest) -> Result<Put, Status> {
 pub(super) fn put_operation(put: Put) -> Operation {
     match put {
         Put { key, value: Some(value), lease: Some(LeaseId::NONE), previous: false, .. } => {
-            Operation::Put { key, value }
+            Operation::Put { key, value, ttl_ms: None }
         }
         put => Operation::Txn(Txn::default().then(put)),
     }

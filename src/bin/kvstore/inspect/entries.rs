@@ -53,6 +53,9 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
             Ok(Command::ExpireLease { id, .. }) => ("expire lease", id.to_string()),
+            Ok(Command::ExpireKeys { before, .. }) => {
+                ("expire keys", format!("before {} ms", before.0))
+            }
             Ok(Command::Timestamp) => ("timestamp", String::new()),
             Ok(Command::SetStorageLimits(StorageLimits {
                 quota_bytes,
@@ -82,17 +85,18 @@ pub(super) fn describe(entry: &Entry) -> Value {
 }
 
 fn operation(write: &Write) -> (&'static str, String) {
+    let ttl = write.operation.ttl_ms().map_or_default(|ms| format!(", with a TTL of {ms} ms"));
     match &write.operation {
-        Operation::Put { key, value } => ("put", format!("{} = {}", shown(key), shown(value))),
+        Operation::Put { key, value, .. } => {
+            ("put", format!("{} = {}{ttl}", shown(key), shown(value)))
+        }
+        Operation::SetTtl { key, .. } => ("set ttl", format!("{}{ttl}", shown(key))),
         Operation::Delete { key } => ("delete", shown(key)),
-        Operation::CompareAndSet { key, expected, new } => {
+        Operation::CompareAndSet { key, expected, new, .. } => {
             let expected = expected.as_deref().map_or("absent".to_owned(), shown);
-            ("cas", format!("{}: {expected} -> {}", shown(key), shown(new)))
+            ("cas", format!("{}: {expected} -> {}{ttl}", shown(key), shown(new)))
         }
-        Operation::Add { key, amount, ttl_ms } => {
-            let ttl = ttl_ms.map_or_default(|ms| format!(", with a TTL of {ms} ms if it is new"));
-            ("add", format!("{} += {amount}{ttl}", shown(key)))
-        }
+        Operation::Add { key, amount, .. } => ("add", format!("{} += {amount}{ttl}", shown(key))),
         Operation::CloseSession { client } => ("close session", client.to_string()),
         Operation::Txn(txn) => ("txn", transaction(txn)),
         Operation::GrantLease { id: LeaseId::NONE, ttl_ms, .. } => {

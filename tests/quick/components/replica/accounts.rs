@@ -110,8 +110,12 @@ fn waiting_request_does_not_keep_its_input_buffer() {
             world.ask(node, 4, RequestBody::Range { range, stale });
         }
         let RequestBody::Write(write) = put(1, "key", "value") else { unreachable!() };
-        let operation =
-            Operation::CompareAndSet { key: slice(), expected: Some(slice()), new: slice() };
+        let operation = Operation::CompareAndSet {
+            key: slice(),
+            expected: Some(slice()),
+            new: slice(),
+            ttl_ms: None,
+        };
         world.ask(node, 3, RequestBody::Write(Write { operation, ..write }));
         assert!(buffer.is_unique());
     }

@@ -439,6 +439,7 @@ fn put_by(client: ClientId, sequence: u64, key: &str, value: &str) -> RequestBod
     let operation = Operation::Put {
         key: Bytes::copy_from_slice(key.as_bytes()),
         value: Bytes::copy_from_slice(value.as_bytes()),
+        ttl_ms: None,
     };
     RequestBody::Write(Write {
         client,

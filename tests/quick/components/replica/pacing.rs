@@ -146,7 +146,7 @@ fn connections_with_expensive_writes_take_turns() {
 fn log_takes_little_unapplied_work_of_any_kind() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
     world.grant_with_many_keys(LeaseId(1), 60_000);
-    world.run(Operation::Put { key: "large".into(), value: vec![0; 1 << 20].into() });
+    world.run(Operation::Put { key: "large".into(), value: vec![0; 1 << 20].into(), ttl_ms: None });
     let large = Range::new(KeyRange::prefix("large"));
     let kinds = [
         ("range compares", expensive(), 1),
@@ -187,6 +187,7 @@ fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
         world.run(Operation::Put {
             key: format!("large/{key}").into(),
             value: vec![0; 1 << 20].into(),
+            ttl_ms: None,
         });
     }
     for batch in 0..6 {
@@ -204,7 +205,7 @@ fn estimate_allows_for_keys_that_unapplied_entries_create() {
     for key in 0..1_000 {
         world.send_write(
             key,
-            Operation::Put { key: format!("long/{key}").into(), value: "".into() },
+            Operation::Put { key: format!("long/{key}").into(), value: "".into(), ttl_ms: None },
         );
     }
     world.flood(10, &expensive());
@@ -322,6 +323,7 @@ fn larger_store_takes_more_work_before_the_next_snapshot() {
         world.run(Operation::Put {
             key: format!("large/{key}").into(),
             value: vec![0; 1 << 20].into(),
+            ttl_ms: None,
         });
     }
     world.ask(0, OTHER, RequestBody::Snapshot);

@@ -52,6 +52,7 @@ impl World {
             key: "key".into(),
             expected: Some(VALUE.into()),
             new: "new".into(),
+            ttl_ms: None,
         };
         self.ask(0, 2, RequestBody::Write(Write { operation, ..write }));
         self.idle(40);

@@ -570,7 +570,10 @@ fn limited_read_fails_instead_of_returning_a_larger_result() {
     for (sequence, key) in [(1, "a"), (2, "b")] {
         world.call(
             0,
-            write(sequence, Operation::Put { key: key.into(), value: vec![0; 600 << 10].into() }),
+            write(
+                sequence,
+                Operation::Put { key: key.into(), value: vec![0; 600 << 10].into(), ttl_ms: None },
+            ),
         );
     }
     let limited = |max_bytes, body: &RequestBody| Call {

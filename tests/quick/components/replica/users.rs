@@ -476,7 +476,10 @@ fn token_reaches_a_follower_in_a_snapshot_and_survives_a_restart_of_all_nodes() 
     world.kill(2);
     assert_eq!(call(&mut world, 0, login(APP, APP, "new")), written(false));
     for _ in 0..30 {
-        commit(&mut world, Operation::Put { key: "k".into(), value: vec![0; 1_000].into() });
+        commit(
+            &mut world,
+            Operation::Put { key: "k".into(), value: vec![0; 1_000].into(), ttl_ms: None },
+        );
         world.step(10);
     }
     assert!(world.peek_status(0).first_index > behind.next(), "the login has left the log");
@@ -737,7 +740,7 @@ fn reader_of_a_prefix_sees_neither_other_prefixes_nor_the_addresses_of_other_use
     let grant = new_write(&mut world, grant);
     call(&mut world, 0, as_root(grant));
     commit(&mut world, super::leases::attach(id, ["app/lock".to_owned()]));
-    commit(&mut world, Operation::Put { key: "apple".into(), value: "".into() });
+    commit(&mut world, Operation::Put { key: "apple".into(), value: "".into(), ttl_ms: None });
 
     let list = || RequestBody::LeasedKeys { prefix: "app/".into(), from: "".into() };
     let holder = |world: &mut World, request: Call| {

@@ -46,7 +46,7 @@ fn watch(prefix: &str, from: u64) -> RequestBody {
 }
 
 fn put_of(key: &str, value: &str) -> Operation {
-    Operation::Put { key: bytes(key), value: bytes(value) }
+    Operation::Put { key: bytes(key), value: bytes(value), ttl_ms: None }
 }
 
 fn delete_prefix(prefix: &str) -> Operation {
@@ -172,8 +172,11 @@ fn progress_in(response: Response) -> u64 {
 #[test]
 fn new_watch_overtakes_those_that_replay_large_values() {
     let mut world = World::bootstrapped(1);
-    let first =
-        world.change(Operation::Put { key: bytes("large"), value: vec![0; 200 << 10].into() });
+    let first = world.change(Operation::Put {
+        key: bytes("large"),
+        value: vec![0; 200 << 10].into(),
+        ttl_ms: None,
+    });
     world.change(put_of("small", ""));
     for id in 1..=100 {
         world.send_as(CLIENT, id, watch("large", first));

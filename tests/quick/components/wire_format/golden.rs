@@ -113,6 +113,7 @@ fn frame_of_a_get() {
 #[test]
 fn request_with_every_option() {
     let options = RequestOptions {
+        login: None,
         unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(2), term: Term(3), relay: true }),
         requester: Requester::user(Proof::Missing),
         max_result_bytes: Some(258),

@@ -127,6 +127,9 @@ fn leased_key() -> impl Strategy<Value = LeasedKey> {
                 is_proxied,
                 user,
                 origin,
+                is_key_lease: is_proxied,
+                // The tests append a field, which must follow the last known one.
+                short_value: "value".into(),
             }
         },
     )

@@ -21,7 +21,11 @@ use kvstore_wire::{self as wire, DecodeError, Reader, Writer};
 use super::{Format, assert_decodes_to_itself};
 
 fn put(key_bytes: usize, value_bytes: usize) -> Operation {
-    Operation::Put { key: vec![b'k'; key_bytes].into(), value: vec![b'v'; value_bytes].into() }
+    Operation::Put {
+        key: vec![b'k'; key_bytes].into(),
+        value: vec![b'v'; value_bytes].into(),
+        ttl_ms: None,
+    }
 }
 
 pub(super) fn write_of(operation: Operation) -> Request {
@@ -201,6 +205,7 @@ fn largest_values_fit_into_their_frames() {
         key: key.clone(),
         expected: Some(value()),
         new: value(),
+        ttl_ms: None,
     });
     assert!(compare.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
 

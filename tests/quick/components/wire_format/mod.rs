@@ -133,7 +133,11 @@ impl Format for Request {
 fn has_optional_fields(write: &Write) -> bool {
     matches!(
         write.operation,
-        Operation::GrantLease { .. } | Operation::RevokeLease { .. } | Operation::Add { .. }
+        Operation::GrantLease { .. }
+            | Operation::RevokeLease { .. }
+            | Operation::Add { .. }
+            | Operation::Put { .. }
+            | Operation::CompareAndSet { .. }
     )
 }
 
@@ -147,7 +151,9 @@ impl Format for Command {
     }
 
     fn has_longer_encodings(&self) -> bool {
+        // The parts of a transaction have optional fields too.
         self.ends_with_optional_fields()
+            || self.as_write().is_some_and(|write| matches!(write.operation, Operation::Txn(_)))
     }
 
     fn ends_with_optional_fields(&self) -> bool {

@@ -45,15 +45,16 @@ fn range() -> BoxedStrategy<Range> {
     use SortTarget::{Create, Key, Mod, Value, Version};
     let bounds = || (revision(), revision()).prop_map(|(min, max)| RevisionBounds { min, max });
     let sort = select(vec![Key, Version, Create, Mod, Value]);
-    (keys(), revision(), any::<(u64, [bool; 3])>(), sort, bounds(), bounds())
+    (keys(), revision(), any::<(u64, [bool; 4])>(), sort, bounds(), bounds())
         .prop_map(|(keys, revision, (limit, flags), sort, create, modified)| {
-            let [keys_only, count_only, descending] = flags;
+            let [keys_only, count_only, descending, short_values] = flags;
             Range::new(keys)
                 .with_revision(revision)
                 .with_limit(limit)
                 .with_keys_only(keys_only)
                 .with_count_only(count_only)
                 .with_sort(sort)
+                .with_short_values(short_values)
                 .with_descending(descending)
                 .with_create(create)
                 .with_modified(modified)
@@ -79,15 +80,14 @@ fn compare() -> impl Strategy<Value = Compare> {
 
 /// Returns transactions with at most `levels` levels.
 fn txn(levels: usize) -> BoxedStrategy<Txn> {
-    let put = (bytes(0..4), option::of(value()), option::of(lease()), any::<bool>()).prop_map(
-        |(key, value, lease, previous)| {
+    let put = (bytes(0..4), option::of(value()), option::of(lease()), any::<(bool, Option<u64>)>())
+        .prop_map(|(key, value, lease, (previous, ttl_ms))| {
             Op::Put({
                 let mut put = Put::new(key, "").with_previous(previous);
-                (put.value, put.lease) = (value, lease);
+                (put.value, put.lease, put.ttl_ms) = (value, lease, ttl_ms);
                 put
             })
-        },
-    );
+        });
     let delete = (keys(), any::<bool>())
         .prop_map(|(keys, previous)| Op::Delete(DeleteRange::new(keys).with_previous(previous)));
     let mut op = prop_oneof![range().prop_map(Op::Range), put, delete].boxed();
@@ -149,6 +149,7 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TtlOutOfRange,
             StoreError::TooExpensive,
             StoreError::NotANumber,
+            StoreError::KeyHasLease(lease),
             StoreError::TooManyLeases { limit: revision.0 },
             StoreError::TooManyWatches { limit: revision.0 },
             StoreError::ResultTooLarge,
@@ -207,6 +208,7 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
     prop_oneof![
         (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::Range { range, stale }),
         (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
+        key().prop_map(|key| RequestBody::LeaseOf { key }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
         vec(lease_group(), 0..3).prop_map(|groups| RequestBody::RenewLeases(LeaseBatch { groups })),

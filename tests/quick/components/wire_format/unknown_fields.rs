@@ -2,6 +2,7 @@
 //! some requests may have. `kvstore_wire::layout` states the rules.
 
 use std::assert_matches;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_core::types::account::Caller;
@@ -99,7 +100,7 @@ fn get(stale: bool) -> RequestBody {
 }
 
 fn put() -> Write {
-    named_write(Operation::Put { key: "key".into(), value: "value".into() }).0
+    named_write(Operation::Put { key: "key".into(), value: "value".into(), ttl_ms: Some(1) }).0
 }
 
 #[track_caller]
@@ -111,12 +112,15 @@ fn assert_unsupported(payload: Bytes) {
 
 #[test]
 fn request_with_an_unknown_option_is_unsupported() {
+    let login =
+        LocalLogin { name: "ann".into(), password: users::Secret::new("pw"), caller: Caller::NONE };
     // A new option follows all known ones, so the last of those must be present.
     let options = RequestOptions {
         requester: Requester::user(Proof::Missing),
         local_after: Some(LogIndex(1)),
         caller_address: Some([1; 16]),
         certificate: Some(1),
+        login: Some(Box::new(login)),
         ..RequestOptions::default()
     };
     let path = [to_bytes(&options)];
@@ -139,8 +143,8 @@ fn request_with_an_unknown_field_in_its_body_is_unsupported() {
 #[test]
 fn request_with_an_unknown_field_in_a_part_of_its_transaction_is_unsupported() {
     let compare = Compare::lease("compared", Relation::Equal, LeaseId(1));
-    let range = Range::new(KeyRange::key("read"));
-    let put = Put::new("written", "value");
+    let range = Range::new(KeyRange::key("read")).with_short_values(true);
+    let put = Put::new("written", "value").with_ttl(Duration::from_secs(1));
     let delete = DeleteRange::new(KeyRange::key("deleted"));
     let parts = [to_bytes(&compare), to_bytes(&range), to_bytes(&put), to_bytes(&delete)];
     let then = vec![range.into(), put.into(), delete.into()];

@@ -5,7 +5,7 @@ mod hellos;
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
-use kvstore_core::types::account::Account;
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
     NodeId, Revision, Sequence, Term,
@@ -132,10 +132,18 @@ fn client_id() -> impl Strategy<Value = ClientId> {
 
 fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        (key(), value()).prop_map(|(key, value)| Operation::Put { key, value }),
+        (key(), value(), any::<Option<u64>>()).prop_map(|(key, value, ttl_ms)| Operation::Put {
+            key,
+            value,
+            ttl_ms
+        }),
+        (key(), any::<Option<u64>>()).prop_map(|(key, ttl_ms)| Operation::SetTtl { key, ttl_ms }),
         key().prop_map(|key| Operation::Delete { key }),
-        (key(), option::of(value()), value())
-            .prop_map(|(key, expected, new)| Operation::CompareAndSet { key, expected, new }),
+        (key(), option::of(value()), value(), any::<Option<u64>>()).prop_map(
+            |(key, expected, new, ttl_ms)| {
+                Operation::CompareAndSet { key, expected, new, ttl_ms }
+            }
+        ),
         (key(), any::<i64>(), any::<Option<u64>>())
             .prop_map(|(key, amount, ttl_ms)| Operation::Add { key, amount, ttl_ms }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
@@ -170,6 +178,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::Timestamp),
+        1 => any::<(u64, u64)>()
+            .prop_map(|(time, unix_ms)| Command::ExpireKeys { before: ClusterTime(time), unix_ms }),
         1 => (any::<(i64, u64)>(), time_of_day()).prop_map(|((id, version), unix_ms)| {
             Command::ExpireLease { id: LeaseId(id), version: LogIndex(version), unix_ms }
         }),
@@ -553,6 +563,11 @@ fn request_options() -> impl Strategy<Value = RequestOptions> {
             local_after: after.map(LogIndex),
             caller_address: max_result_bytes.map(|bytes| [bytes as u8; 16]),
             certificate: after,
+            login: after.map(|number| {
+                let (name, password) =
+                    (number.to_string(), kvstore_protocol::client::users::Secret::new("password"));
+                Box::new(LocalLogin { name, password, caller: Caller::NONE })
+            }),
         },
     )
 }
@@ -562,6 +577,7 @@ pub(super) fn request() -> impl Strategy<Value = Request> {
         |((id, time_left_ms), mut options, body)| {
             options.max_result_bytes.take_if(|_| !body.can_be_limited());
             options.local_after.take_if(|_| !body.can_be_local());
+            options.login.take_if(|_| !body.is_stale_read());
             Request { id, time_left_ms, options, body }
         },
     )

@@ -6,9 +6,9 @@ use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{CallId, Completion, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
-use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};
+use kvstore_protocol::client::{Op, Operation, Outcome, RequestBody, ResponseBody, StoreError};
 
-use super::{Counter, Counts, Guarantees, Locker, Model, Requests, Watcher};
+use super::{Counter, Counts, Guarantees, Locker, Model, Registrar, Requests, Watcher};
 use crate::operations::Asked;
 
 /// A client's part in the coordination workload. It is lost when the client restarts.
@@ -21,6 +21,7 @@ pub(crate) struct Coordinator {
     pub(crate) slow_streams: Vec<(LinkId, u64)>,
     lease: Option<LeaseId>,
     pub(crate) locker: Locker,
+    pub(crate) registrar: Registrar,
 }
 
 impl Coordinator {
@@ -44,14 +45,23 @@ impl Coordinator {
         began: Instant,
         asked: &Asked,
         result: &Result<Completion, Error>,
-        guarantees: &mut Guarantees,
+        (model, guarantees): (&Model, &mut Guarantees),
         counts: &mut Counts,
     ) {
+        if let (Asked::Write(operation), Ok(reply)) = (asked, result)
+            && let ResponseBody::Written { outcome, .. } = &reply.value
+        {
+            for (key, ttl_ms) in started_ttls(operation, outcome) {
+                let lease = model.lease_at(key, reply.revision).expect("the write has put the key");
+                guarantees.on_promise(lease, began, Duration::from_millis(ttl_ms));
+                counts.count(Counter::KeysWithTtls);
+            }
+        }
         match (asked, result.as_ref().map(|completion| &completion.value)) {
             (Asked::Write(operation), Ok(ResponseBody::Written { outcome, .. })) => match outcome {
                 Outcome::LeaseGranted { id, ttl_ms } => {
                     guarantees.on_promise(*id, began, Duration::from_millis(*ttl_ms));
-                    if !self.locker.awaits(operation) {
+                    if !self.locker.awaits(operation) && !self.registrar.awaits(operation) {
                         self.lease.get_or_insert(*id);
                     }
                 }
@@ -91,5 +101,20 @@ impl Coordinator {
             }
             _ => {}
         }
+    }
+}
+
+/// Returns the keys that `operation` has given a TTL, each with that TTL in milliseconds.
+fn started_ttls<'a>(operation: &'a Operation, outcome: &Outcome) -> Vec<(&'a [u8], u64)> {
+    match (operation, outcome) {
+        (Operation::SetTtl { key, ttl_ms: Some(ttl_ms) }, Outcome::Done) => vec![(key, *ttl_ms)],
+        (Operation::Txn(txn), Outcome::Txn(result)) => {
+            let ttls = txn.branch(result.succeeded).iter().filter_map(|op| match op {
+                Op::Put(put) => Some((&put.key[..], put.ttl_ms?)),
+                _ => None,
+            });
+            ttls.collect()
+        }
+        _ => Vec::new(),
     }
 }

@@ -16,6 +16,10 @@ pub enum Counter {
     ExpiredLeases,
     LockWaits,
     LocksAcquired,
+    SharedLocks,
+    KeysWithTtls,
+    Registrations,
+    SupersededRegistrations,
     WatchedRevisions,
     WatchedMultiKeyRevisions,
     ResumedWatches,
@@ -30,7 +34,7 @@ pub enum Counter {
     RepeatedLogins,
 }
 
-const COUNTERS: [Counter; 16] = [
+const COUNTERS: [Counter; 20] = [
     Counter::ConcurrentCalls,
     Counter::ThenBranches,
     Counter::ElseBranches,
@@ -42,6 +46,10 @@ const COUNTERS: [Counter; 16] = [
     Counter::ExpiredLeases,
     Counter::LockWaits,
     Counter::LocksAcquired,
+    Counter::SharedLocks,
+    Counter::KeysWithTtls,
+    Counter::Registrations,
+    Counter::SupersededRegistrations,
     Counter::WatchedRevisions,
     Counter::WatchedMultiKeyRevisions,
     Counter::ResumedWatches,

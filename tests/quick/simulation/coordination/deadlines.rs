@@ -30,6 +30,11 @@ impl Deadlines {
         self.renewals.range((lease, election)..=(lease, index)).next().is_some()
     }
 
+    /// Returns the deadline of `lease`, unless that is local to the leader.
+    pub(super) fn of(&self, lease: LeaseId) -> Option<ClusterTime> {
+        self.leases.get(&lease)?.1
+    }
+
     /// Returns the most time that was left until a replicated deadline before the entry that expired
     /// its lease.
     pub(crate) fn longest_step(&self) -> Duration {
@@ -54,8 +59,11 @@ impl Deadlines {
                         self.renewals.insert((id, index));
                     }
                 }
-                Ok(Command::ExpireLease { id, .. }) if !actual.contains(id) => {
-                    if let Some(&(_, Some(deadline))) = self.leases.get(&id) {
+                Ok(Command::ExpireLease { .. } | Command::ExpireKeys { .. }) => {
+                    for (&id, &(_, deadline)) in &self.leases {
+                        let Some(deadline) = deadline.filter(|_| !actual.contains(id)) else {
+                            continue;
+                        };
                         if now <= deadline {
                             violated!("no lease ends early", "lease {id} lasts until {deadline:?}");
                         }

@@ -1,4 +1,5 @@
-//! The rules that involve time: no lease ends early, and no two clients hold the lock at once.
+//! The rules that involve time: no lease ends early, and the lock has no more holders than its
+//! mode allows.
 //!
 //! All times here are readings of the *fastest clock*: one that runs at the highest rate that any
 //! node's clock may have, and makes every jump that any of them makes. Leases are guaranteed only
@@ -6,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use kvstore::client::LockMode;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision};
 
@@ -22,9 +24,11 @@ pub struct Guarantees {
     /// first sent.
     promised: BTreeMap<LeaseId, Instant>,
     expired: BTreeMap<LeaseId, Instant>,
-    /// The lease of the lock's last holder, until that client releases the lock.
-    holder: Option<LeaseId>,
+    /// The leases of the lock's holders, until their clients release it.
+    holders: BTreeMap<LeaseId, LockMode>,
+    /// The highest token of any holder, and that of an exclusive one.
     token: Revision,
+    exclusive_token: Revision,
 }
 
 impl Guarantees {
@@ -80,26 +84,42 @@ impl Guarantees {
         self.promised.get(&lease).is_some_and(|until| self.clock(now) < *until)
     }
 
-    /// Checks that the owner of `lease`, which is valid, may start to use the lock.
+    /// Checks that the owner of `lease`, which is valid, may start to use the lock alone.
     pub fn on_acquired(&mut self, now: Instant, lease: LeaseId, token: Revision) {
-        if let Some(holder) = self.holder.filter(|holder| self.is_valid(now, *holder)) {
+        self.on_acquired_as(LockMode::Exclusive, now, lease, token);
+    }
+
+    /// Checks that the owner of `lease`, which is valid, may start to use the lock in `mode`. Returns
+    /// whether it has other holders.
+    pub(crate) fn on_acquired_as(
+        &mut self,
+        mode: LockMode,
+        now: Instant,
+        lease: LeaseId,
+        token: Revision,
+    ) -> bool {
+        let others = Vec::from_iter(self.holders.iter().filter(|(id, _)| self.is_valid(now, **id)));
+        if others.len() >= mode.capacity() || others.iter().any(|(_, other)| **other != mode) {
             violated!(
                 "lock holders never overlap",
-                "lease {lease} acquired the lock that {holder} holds"
+                "lease {lease} acquired the lock ({mode}) that {others:?} hold"
             );
         }
-        if token <= self.token {
-            violated!(
-                "fencing tokens increase",
-                "lease {lease} has token {token} after {}",
-                self.token
-            );
+        let is_shared = !others.is_empty();
+        let earlier = if mode == LockMode::Exclusive { self.token } else { self.exclusive_token };
+        if token <= earlier {
+            violated!("fencing tokens increase", "lease {lease} has token {token} after {earlier}");
         }
-        (self.holder, self.token) = (Some(lease), token);
+        self.holders.insert(lease, mode);
+        self.token = self.token.max(token);
+        if mode == LockMode::Exclusive {
+            self.exclusive_token = token;
+        }
+        is_shared
     }
 
     /// Records that the owner of `lease` no longer uses the lock, if it did.
     pub fn on_released(&mut self, lease: LeaseId) {
-        self.holder.take_if(|holder| *holder == lease);
+        self.holders.remove(&lease);
     }
 }

@@ -3,7 +3,7 @@
 use kvstore::client::unstable::dispatcher::{
     CallId, Completion, Contender, Dispatcher, LockRequest, Standing,
 };
-use kvstore::client::{Bytes, Error};
+use kvstore::client::{Bytes, Error, LockMode};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{Operation, Outcome, ResponseBody, StoreError};
@@ -25,6 +25,7 @@ pub(crate) struct Locker {
     /// The result of the contender's read, until the next `advance`.
     read: Option<Result<Completion, Error>>,
     has_acquired: bool,
+    mode: LockMode,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +56,8 @@ impl Locker {
         if self.is_idle() && !is_calm && requests.rng.chance(300_000) {
             let grant = requests.grant_with_id();
             let Operation::GrantLease { id, .. } = grant else { unreachable!() };
-            self.writes = vec![grant, join(id)];
+            self.mode = requests.lock_mode();
+            self.writes = vec![grant, join(id, self.mode)];
             return self.writes.clone();
         }
         Vec::from_iter(self.draw_end(dispatcher, requests, is_calm, guarantees))
@@ -119,8 +121,11 @@ impl Locker {
                     return None;
                 };
                 let kept = (lease.renewal, lease.ttl);
-                let contender =
-                    request(lease.id).into_contender(dispatcher, kept, &reply.map(|_| result));
+                let contender = request(lease.id, self.mode).into_contender(
+                    dispatcher,
+                    kept,
+                    &reply.map(|_| result),
+                );
                 let contender = self.contender.insert(contender.expect("the lease is new"));
                 if *contender.standing() == Standing::Queued {
                     counts.count(Counter::LockWaits);
@@ -129,7 +134,7 @@ impl Locker {
             // The transaction has overtaken the grant.
             Err(Error::Store(StoreError::LeaseNotFound(_))) if !self.has_repeated => {
                 self.has_repeated = true;
-                self.writes.push(join(lease.id));
+                self.writes.push(join(lease.id, self.mode));
             }
             Err(_) => _ = self.abandon(dispatcher),
         }
@@ -169,7 +174,9 @@ impl Locker {
             && guarantees.is_valid(now, lease.id)
         {
             self.has_acquired = true;
-            guarantees.on_acquired(now, lease.id, contender.token());
+            if guarantees.on_acquired_as(self.mode, now, lease.id, contender.token()) {
+                counts.count(Counter::SharedLocks);
+            }
             counts.count(Counter::LocksAcquired);
         }
         has_acted
@@ -184,10 +191,10 @@ impl Locker {
     }
 }
 
-fn request(lease: LeaseId) -> LockRequest {
-    LockRequest::new(Bytes::from("lock/"), lease)
+fn request(lease: LeaseId, mode: LockMode) -> LockRequest {
+    LockRequest::new(Bytes::from("lock/"), lease, mode)
 }
 
-fn join(lease: LeaseId) -> Operation {
-    Operation::Txn(request(lease).txn(Bytes::new()))
+fn join(lease: LeaseId, mode: LockMode) -> Operation {
+    Operation::Txn(request(lease, mode).txn(Bytes::new()))
 }

@@ -1,4 +1,4 @@
-//! The workload of transactions, leases, locks and watches, and the rules for it.
+//! The workload of transactions, leases, registrations, locks and watches, and the rules for it.
 //!
 //! It shares each client's dispatcher with the single-key workload, so a dispatcher has several
 //! calls in flight.
@@ -9,6 +9,7 @@ mod deadlines;
 mod guarantees;
 mod locker;
 mod model;
+mod registrar;
 mod requests;
 mod watcher;
 
@@ -18,5 +19,6 @@ pub(crate) use counts::Counts;
 pub use guarantees::Guarantees;
 pub(crate) use locker::Locker;
 pub use model::Model;
+pub(crate) use registrar::Registrar;
 pub(crate) use requests::Requests;
 pub(crate) use watcher::Watcher;

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
-    Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget,
-    StoreError, Txn, TxnResult,
+    Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody,
+    SHORT_VALUE_BYTES, SortTarget, StoreError, Txn, TxnResult,
 };
 use kvstore_store::StateMachine;
 use kvstore_wire::entry::Entry;
 
 use super::deadlines::Deadlines;
+use crate::checker::violated;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
@@ -27,6 +28,8 @@ type Pairs = BTreeMap<Bytes, KeyValue>;
 pub struct Model {
     pairs: Pairs,
     leases: BTreeSet<LeaseId>,
+    /// The key for which the node has made each of its leases.
+    key_leases: BTreeMap<LeaseId, Bytes>,
     events: Vec<Event>,
     expired: Vec<LeaseId>,
     /// The index of the entry that revoked or expired each lease.
@@ -75,14 +78,52 @@ impl Model {
             Some(value) => Put::new(key, value).into(),
             None => DeleteRange::new(KeyRange::key(key)).into(),
         };
-        self.txn(&Txn::default().then(op)).expect("a write without a lease cannot fail");
+        self.txn(&Txn::default().then(op), None).expect("a write without a lease cannot fail");
     }
 
-    /// Applies the write at `index` and returns its expected outcome. `actual` supplies only what
-    /// the cluster may choose.
-    pub(crate) fn write(&mut self, index: u64, operation: &Operation, actual: &Outcome) -> Outcome {
+    /// Applies a write and returns its expected outcome. `actual` and `state`, which
+    /// has applied the write, supply only what the cluster may choose.
+    pub(crate) fn write(
+        &mut self,
+        operation: &Operation,
+        actual: &Outcome,
+        state: &StateMachine,
+    ) -> Outcome {
+        let index = state.index().0;
+        let outcome = self.outcome(index, operation, actual, state);
+        let is_unused = |id: &LeaseId| self.pairs.values().all(|pair| pair.lease != *id);
+        let unused =
+            self.key_leases.keys().copied().filter(|id| self.leases.contains(id) && is_unused(id));
+        for id in Vec::from_iter(unused) {
+            self.end_leases(index, &[id]);
+        }
+        outcome
+    }
+
+    fn outcome(
+        &mut self,
+        index: u64,
+        operation: &Operation,
+        actual: &Outcome,
+        state: &StateMachine,
+    ) -> Outcome {
         match *operation {
-            Operation::Txn(ref txn) => self.txn(txn).map_or_else(Outcome::Failed, Outcome::Txn),
+            Operation::Txn(ref txn) => {
+                self.txn(txn, Some(state)).map_or_else(Outcome::Failed, Outcome::Txn)
+            }
+            Operation::SetTtl { ref key, ttl_ms } => match self.pairs.get(key) {
+                None => Outcome::NotFound,
+                Some(&KeyValue { lease, .. })
+                    if lease != LeaseId::NONE && self.key_leases.get(&lease) != Some(key) =>
+                {
+                    Outcome::Failed(StoreError::KeyHasLease(lease))
+                }
+                Some(pair) => {
+                    let put = Put { ttl_ms, ..Put::new(key, pair.value.clone()) };
+                    self.txn(&Txn::default().then(put), Some(state)).expect("it names no lease");
+                    Outcome::Done
+                }
+            },
             Operation::GrantLease { id, ttl_ms, .. } => {
                 let id = match *actual {
                     Outcome::LeaseGranted { id: chosen, .. } if id == LeaseId::NONE => chosen,
@@ -94,7 +135,7 @@ impl Model {
                 }
             }
             Operation::RevokeLease { id, .. } if self.leases.contains(&id) => {
-                self.end_lease(index, id);
+                self.end_leases(index, &[id]);
                 Outcome::Done
             }
             Operation::RevokeLease { id, .. } => Outcome::Failed(StoreError::LeaseNotFound(id)),
@@ -116,13 +157,24 @@ impl Model {
     /// Adopts the expiries and the compaction that `state` has just applied with `entry`.
     pub(crate) fn follow(&mut self, state: &StateMachine, entry: &Entry) {
         self.oldest = state.oldest_revision();
+        let mut expired =
+            Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id)));
+        expired.sort_by_key(|id| self.deadlines.of(*id));
         self.deadlines.follow(state, entry);
-        for id in
-            Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id)))
-        {
-            self.end_lease(state.index().0, id);
-            self.expired.push(id);
+        self.end_leases(state.index().0, &expired);
+        self.expired.extend(expired);
+        if state.leases().len() != self.leases.len() {
+            violated!(
+                "a key's lease ends with its last key",
+                "only {:?} should exist",
+                self.leases
+            );
         }
+    }
+
+    /// Returns the lease that `key` had after `revision`, or `None` if it did not exist.
+    pub(crate) fn lease_at(&self, key: &[u8], revision: Revision) -> Option<LeaseId> {
+        self.pairs_at(revision).get(key).map(|pair| pair.lease)
     }
 
     /// Returns whether `response` is the result of `request` when the store is at `revision`.
@@ -138,7 +190,7 @@ impl Model {
                 read_at <= revision && read(range, &self.pairs_at(read_at)) == *result
             }
             (RequestBody::Read { txn, .. }, ResponseBody::Txn(result)) => {
-                Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn).as_ref()
+                Self { pairs: self.pairs_at(revision), ..Self::default() }.txn(txn, None).as_ref()
                     == Ok(result)
             }
             _ => false,
@@ -176,16 +228,23 @@ impl Model {
         pairs
     }
 
-    fn end_lease(&mut self, index: u64, id: LeaseId) {
-        self.ended_at.insert(id, index);
-        self.leases.remove(&id);
-        self.delete(self.revision().next(), |pair| pair.lease == id);
+    /// Ends the leases `ids`, and deletes their keys in one revision.
+    fn end_leases(&mut self, index: u64, ids: &[LeaseId]) {
+        let revision = self.revision().next();
+        for &id in ids {
+            self.ended_at.insert(id, index);
+            self.leases.remove(&id);
+            self.delete(revision, |pair| pair.lease == id);
+        }
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, StoreError> {
+    /// Runs `txn`. A put with a TTL takes the id of its lease from `state`.
+    fn txn(&mut self, txn: &Txn, state: Option<&StateMachine>) -> Result<TxnResult, StoreError> {
+        let leases = (self.leases.clone(), self.key_leases.clone());
         let before = self.pairs.clone();
         let event_count = self.events.len();
-        self.run(txn, &before, self.revision().next()).inspect_err(|_| {
+        self.run(txn, &before, (self.revision().next(), state)).inspect_err(|_| {
+            (self.leases, self.key_leases) = leases;
             self.pairs = before;
             self.events.truncate(event_count);
         })
@@ -197,13 +256,13 @@ impl Model {
         &mut self,
         txn: &Txn,
         before: &Pairs,
-        revision: Revision,
+        (revision, state): (Revision, Option<&StateMachine>),
     ) -> Result<TxnResult, StoreError> {
         let succeeded = txn.compares.iter().all(|compare| holds(compare, before));
         let results =
             if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
                 Op::Range(range) => Ok(OpResult::Range(read(range, &self.pairs))),
-                Op::Put(put) => self.put(revision, put),
+                Op::Put(put) => self.put(revision, put, state),
                 Op::Delete(DeleteRange { keys, previous, .. }) => {
                     let deleted = self.delete(revision, |pair| keys.contains(&pair.key));
                     let count = deleted.len() as u64;
@@ -212,14 +271,24 @@ impl Model {
                         previous: if *previous { deleted } else { Vec::new() },
                     })
                 }
-                Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
+                Op::Txn(nested) => self.run(nested, before, (revision, state)).map(OpResult::Txn),
             });
         Ok(TxnResult::new(succeeded, results.collect::<Result<_, _>>()?))
     }
 
-    fn put(&mut self, revision: Revision, put: &Put) -> Result<OpResult, StoreError> {
-        let (value, lease) = put.value.clone().zip(put.lease).expect("the workload sets both");
-        if lease != LeaseId::NONE && !self.leases.contains(&lease) {
+    fn put(
+        &mut self,
+        revision: Revision,
+        put: &Put,
+        state: Option<&StateMachine>,
+    ) -> Result<OpResult, StoreError> {
+        let (value, mut lease) = put.value.clone().zip(put.lease).expect("the workload sets both");
+        if put.ttl_ms.is_some() {
+            // If a later put fails, the state has no such lease, and this one is undone.
+            lease = state.and_then(|state| state.lease_of(&put.key)).unwrap_or_default();
+            self.leases.insert(lease);
+            self.key_leases.insert(lease, put.key.clone());
+        } else if lease != LeaseId::NONE && !self.leases.contains(&lease) {
             return Err(StoreError::LeaseNotFound(lease));
         }
         let key = put.key.clone();
@@ -265,7 +334,8 @@ fn read(range: &Range, pairs: &Pairs) -> RangeResult {
         pairs.reverse();
     }
     if range.keys_only {
-        for pair in pairs.iter_mut() {
+        let is_kept = |pair: &KeyValue| range.short_values && pair.value.len() <= SHORT_VALUE_BYTES;
+        for pair in pairs.iter_mut().filter(|pair| !is_kept(pair)) {
             pair.value.clear();
         }
     }

@@ -1,7 +1,7 @@
 //! Random transactions, ranges and watches on a few keys.
 
 use bytes::Bytes;
-use kvstore::client::WatchOptions;
+use kvstore::client::{LockMode, WatchOptions};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
     Compare, DeleteRange, KeyRange, Op, Operation, Put, Range, Relation, RequestBody, Txn,
@@ -14,17 +14,29 @@ use crate::rng::Rng;
 /// The keys that transactions write. The single-key workload and the lock use other prefixes.
 const KEYS: [&str; 6] = ["t/a1", "t/a2", "t/a3", "t/b1", "t/b2", "t/b3"];
 
+const MODES: [LockMode; 6] = {
+    use LockMode::{Exclusive, Shared, Slots};
+    [Exclusive, Exclusive, Slots(1), Slots(2), Slots(2), Shared]
+};
+
 /// The generator of requests. It reads the model to choose revisions and leases that are likely to
 /// matter.
 pub(crate) struct Requests {
     pub(crate) rng: Rng,
     history_bytes: u64,
     next_number: u64,
+    /// The mode with which most contenders of this run ask for the lock.
+    usual_mode: LockMode,
 }
 
 impl Requests {
     pub(crate) fn new(mut rng: Rng) -> Self {
-        Self { history_bytes: rng.pick(&[0, 2 << 10, 8 << 10, 32 << 10]), rng, next_number: 0 }
+        let history_bytes = rng.pick(&[0, 2 << 10, 8 << 10, 32 << 10]);
+        Self { history_bytes, usual_mode: rng.pick(&MODES), rng, next_number: 0 }
+    }
+
+    pub(super) fn lock_mode(&mut self) -> LockMode {
+        if self.rng.chance(750_000) { self.usual_mode } else { self.rng.pick(&MODES) }
     }
 
     /// Draws a request that does not depend on the client's state.
@@ -33,7 +45,7 @@ impl Requests {
             return Asked::Write(Operation::SetHistoryLimit { max_bytes: self.history_bytes });
         }
         let stale = self.rng.chance(200_000);
-        match self.rng.weighted(&[20, 6, 10, 1]) {
+        match self.rng.weighted(&[20, 6, 10, 1, 3]) {
             0 => Asked::Write(Operation::Txn(self.txn(model))),
             1 => {
                 let txn =
@@ -48,7 +60,11 @@ impl Requests {
                     stale,
                 })
             }
-            _ => Asked::Write(Operation::Compact { revision: self.recent(model).max(Revision(2)) }),
+            3 => Asked::Write(Operation::Compact { revision: self.recent(model).max(Revision(2)) }),
+            _ => {
+                let ttl_ms = self.rng.chance(700_000).then(|| self.rng.between(500, 2_500));
+                Asked::Write(Operation::SetTtl { key: self.rng.pick(&KEYS).into(), ttl_ms })
+            }
         }
     }
 
@@ -95,11 +111,12 @@ impl Requests {
     fn write(&mut self, model: &Model, key: &'static str) -> Op {
         let previous = self.rng.chance(500_000);
         let put = Put::new(key, format!("value {}", self.number())).with_previous(previous);
-        match self.rng.weighted(&[4, 3, 1, 1]) {
+        match self.rng.weighted(&[3, 3, 1, 1, 3]) {
             0 => put.into(),
             1 => put.with_lease(self.lease(model)).into(),
             2 => Op::Delete(DeleteRange::new(KeyRange::key(key)).with_previous(previous)),
-            _ => Op::Txn(Txn::default().when(self.compare(model)).then(put)),
+            3 => Op::Txn(Txn::default().when(self.compare(model)).then(put)),
+            _ => Put { ttl_ms: Some(self.rng.between(500, 2_500)), ..put }.into(),
         }
     }
 
@@ -141,7 +158,7 @@ impl Requests {
         Revision(model.revision().0.saturating_sub(self.rng.below(20)).max(1))
     }
 
-    fn number(&mut self) -> u64 {
+    pub(super) fn number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
     }

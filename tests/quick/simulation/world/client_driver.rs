@@ -330,7 +330,7 @@ impl World {
             }
             (
                 Ok(Completion { value: ResponseBody::Written { .. }, .. }),
-                Asked::Write(Operation::Put { key, value }),
+                Asked::Write(Operation::Put { key, value, ttl_ms: None }),
             ) => this.see(key, Some(value)),
             (
                 Err(

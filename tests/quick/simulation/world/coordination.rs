@@ -9,7 +9,7 @@ use kvstore_protocol::client::{Operation, Request, RequestBody, Response, Respon
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;
-use crate::coordination::{Counter, Watcher};
+use crate::coordination::{Coordinator, Counter, Watcher};
 use crate::node::encoded;
 use crate::operations::Asked;
 use crate::users;
@@ -41,7 +41,10 @@ impl World {
         }
         if self.phase == Phase::Calm {
             let coordinator = &self.clients.all[client].coordinator;
-            if !coordinator.slow_streams.is_empty() || !coordinator.locker.is_idle() {
+            if !coordinator.slow_streams.is_empty()
+                || !coordinator.locker.is_idle()
+                || !coordinator.registrar.is_idle()
+            {
                 self.schedule_burst(client);
             }
             return self.pull(client);
@@ -73,15 +76,16 @@ impl World {
         self.schedule_burst(client);
     }
 
-    /// Lets the client take its next step with the lock. Once the cluster is calm, a holder
-    /// releases it.
+    /// Lets the client take its next step with the lock and its registration. Once the cluster is
+    /// calm, it ends both.
     fn use_lock(&mut self, client: usize) {
         let this = &mut self.clients.all[client];
         let requests = &mut self.clients.requests;
         let is_calm = self.phase == Phase::Calm;
-        let locker = &mut this.coordinator.locker;
-        for operation in locker.draw(&mut this.dispatcher, requests, is_calm, &mut self.guarantees)
-        {
+        let Coordinator { locker, registrar, .. } = &mut this.coordinator;
+        let mut writes = locker.draw(&mut this.dispatcher, requests, is_calm, &mut self.guarantees);
+        writes.extend(registrar.draw(&mut this.dispatcher, requests, is_calm));
+        for operation in writes {
             self.begin_call(client, Asked::Write(operation));
         }
     }
@@ -182,7 +186,11 @@ impl World {
         self.operations.end(self.now, number, result, &self.checker.reference);
         let asked = &self.operations.record(number).asked;
         let counts = &mut self.stats.coordination;
-        coordinator.on_result(began, asked, result, &mut self.guarantees, counts);
+        let model = self.checker.reference.model();
+        coordinator.on_result(began, asked, result, (model, &mut self.guarantees), counts);
+        if matches!(asked, Asked::Write(write) if coordinator.registrar.awaits(write)) {
+            coordinator.registrar.on_written(&mut this.dispatcher, began, result, (model, counts));
+        }
         if let Asked::Write(write) = asked
             && coordinator.locker.awaits(write)
             && let Some(next) =

@@ -110,7 +110,11 @@ impl World {
             self.run_until(self.now + self.plan.timing.election_max);
         }
         if self.checker.reference.value_at(&KEY.into(), u64::MAX).is_none() {
-            self.write_at_leader(Operation::Put { key: KEY.into(), value: VALUE.into() });
+            self.write_at_leader(Operation::Put {
+                key: KEY.into(),
+                value: VALUE.into(),
+                ttl_ms: None,
+            });
             self.holds_within(Duration::from_secs(1), |world| stored(world).is_some());
         }
         let Some(value): Option<Bytes> = stored(self) else { return false };

@@ -486,7 +486,8 @@ impl World {
 
 fn put(sequence: u64) -> RequestBody {
     let client = ClientId::Named(ClientName::new(b"impostor").expect("a valid name"));
-    let operation = Operation::Put { key: Bytes::from_static(b"impostor"), value: Bytes::new() };
+    let operation =
+        Operation::Put { key: Bytes::from_static(b"impostor"), value: Bytes::new(), ttl_ms: None };
     let (sequence, acknowledged) = (Sequence(sequence), Sequence(sequence - 1));
     RequestBody::Write(Write { client, sequence, acknowledged, operation })
 }

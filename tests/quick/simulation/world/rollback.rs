@@ -259,7 +259,7 @@ impl World {
             client: ClientId::Named(ClientName::new(b"rollback").expect("the name is valid")),
             sequence: Sequence(self.take_number()),
             acknowledged: Sequence(0),
-            operation: Operation::Put { key: key.into(), value: value.into() },
+            operation: Operation::Put { key: key.into(), value: value.into(), ttl_ms: None },
         };
         matches!(self.call(node, RequestBody::Write(write)), Some(ResponseBody::Written { .. }))
     }

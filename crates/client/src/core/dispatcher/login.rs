@@ -6,6 +6,9 @@
 //! A node does not ask for a user if a request only [depends](Flag::PerUser) on one. A client that has
 //! a user but no proof yet therefore sends it with [`Proof::Missing`]. A node rejects that only if
 //! authentication is on.
+//!
+//! A login needs a leader, but a stale read does not. So if the login is slow, or the node cannot check
+//! the token without a leader, that read carries the password instead.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +16,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::properties::{Flag, Subject};
 use kvstore_protocol::client::users::{AuthError, Proof, Requester, Secret};
-use kvstore_protocol::client::{RequestBody, StoreError};
+use kvstore_protocol::client::{LocalLogin, RequestBody, StoreError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -30,6 +33,8 @@ const MAX_FAILURES: u32 = 20;
 /// The minimum timeout of a login. A login needs a bcrypt check and a write, so the short timeout
 /// of the read that triggered it might never be enough.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stale read waits for a login.
+const STALE_READ_WAIT: Duration = Duration::from_millis(300);
 
 /// The client's credentials, and the state of its login.
 ///
@@ -45,7 +50,7 @@ pub(super) struct Login {
     since: u64,
     /// The call of the login in progress, and the token that it creates.
     running: Option<(CallId, Secret)>,
-    waiting: BTreeSet<CallId>,
+    pub(super) waiting: BTreeSet<CallId>,
     /// The calls that continue without a user, because a node has not accepted the client's certificate
     /// as one.
     pub(super) anonymous: BTreeSet<CallId>,
@@ -53,11 +58,32 @@ pub(super) struct Login {
     failures: u32,
     /// When the last login began.
     last_start: Instant,
+    /// Whether a node has reported a cluster version that allows a [`LocalLogin`].
+    pub(super) may_be_local: bool,
 }
 
 impl Login {
     pub(super) fn is_running(&self, call: CallId) -> bool {
         matches!(self.running, Some((running, _)) if running == call)
+    }
+
+    /// Returns when `pending` stops waiting for the login that is running.
+    fn awaited_until(&self, pending: &Pending) -> Instant {
+        if self.allows_local(pending) { self.last_start + STALE_READ_WAIT } else { Instant::MAX }
+    }
+
+    fn allows_local(&self, pending: &Pending) -> bool {
+        self.may_be_local && matches!(&pending.asked, Call::Other(body) if body.is_stale_read())
+    }
+
+    /// Returns the password that the next attempt of `pending` must carry, if any.
+    pub(super) fn local_for(&self, pending: &Pending, now: Instant) -> Option<Box<LocalLogin>> {
+        let (name, password, _) = self.user.as_ref().filter(|_| self.allows_local(pending))?;
+        let lacks_leader = pending.rejection == Some(Error::NoLeader)
+            || self.running.is_some() && self.awaited_until(pending) <= now;
+        let (name, password) = (name.clone(), password.clone());
+        (lacks_leader && pending.requester == Requester::default())
+            .then(|| Box::new(LocalLogin { name, password, caller: Caller::NONE }))
     }
 }
 
@@ -126,7 +152,6 @@ impl Dispatcher {
             return false;
         } else if let Some((name, password, rng)) = &mut login.user {
             login.waiting.insert(pending.id);
-            pending.pause_until = Some(pending.deadline);
             self.pausing.remove(&pending.id);
             if login.running.is_none() {
                 let token = Secret::new(rng.random::<[u8; 16]>());
@@ -144,6 +169,7 @@ impl Dispatcher {
                 self.calls.wake(call, |login| login.pause_until = Some(start));
                 self.login.running = Some((call, token));
             }
+            pending.pause_until = Some(pending.deadline.min(self.login.awaited_until(pending)));
         } else if let (Some(name), None) = (&login.certified, &login.proof) {
             login.proof = Some(Proof::Certificate(name.clone()));
             login.since = self.next_request;

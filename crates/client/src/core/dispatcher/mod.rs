@@ -116,7 +116,7 @@ use kvstore_core::types::{ClusterId, LogIndex, NodeId, Revision};
 use kvstore_protocol::client::load::GatewayMessage;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
-    Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
+    LocalLogin, Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use litemap::LiteMap;
@@ -127,7 +127,7 @@ use self::background::MemberRefresh;
 pub use self::call::CallId;
 use self::call::{Call, Pending};
 use self::calls::Calls;
-pub use self::locks::{Contender, LockLoss, LockRequest, Standing, lock_name};
+pub use self::locks::{Contender, LockLoss, LockMode, LockRequest, Standing, lock_name};
 pub(crate) use self::locks::{has_custom_key, is_contender};
 use self::login::Login;
 pub use super::absence::Absence;
@@ -141,6 +141,7 @@ use super::known_nodes::{KnownNode, KnownNodes, Latency, LinkState};
 pub use super::last_error::LastError;
 use super::last_error::NO_CLUSTER;
 pub use super::leases::{LeaseStatus, Leases, MAX_RENEWAL_REQUESTS, renewal_results};
+pub use super::registrant::{Claim, Registrant};
 use super::reply::Reply;
 use super::send_queue::SendQueue;
 use super::watches::WatchOptions;
@@ -515,6 +516,7 @@ impl Dispatcher {
         if self.next_spare_at == Instant::MAX {
             self.schedule_spare(now);
         }
+        self.login.may_be_local |= server_hello.cluster_version >= LocalLogin::VERSION;
         self.cluster_clock.on_hello(now, server_hello);
         self.revision = self.revision.max(server_hello.revision);
     }

@@ -238,7 +238,7 @@ fn run_writes(
         for number in unbegun.by_ref().take(in_flight - running.len()) {
             let key = Bytes::from(number.to_string());
             let deadline = now + Duration::from_secs(2);
-            let operation = Operation::Put { key: key.clone(), value: Bytes::new() };
+            let operation = Operation::Put { key: key.clone(), value: Bytes::new(), ttl_ms: None };
             running.insert(dispatcher.begin_write(now, deadline, operation, None), (key, deadline));
         }
         for actions in 0.. {

@@ -299,6 +299,7 @@ impl Dispatcher {
             max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
             local_after: self.local_after.filter(|_| body.can_be_local()),
             certificate: None,
+            login: self.login.local_for(pending, now).filter(|_| !self.known.is_proxy),
         };
         let request = Request { id, time_left_ms, options, body };
         let unblocked = if self.skips_windows {

@@ -334,5 +334,6 @@ impl Dispatcher {
         self.stop_awaiting(pending, is_abandoned);
         self.pausing.remove(&pending.id);
         self.login.anonymous.remove(&pending.id);
+        self.login.waiting.remove(&pending.id);
     }
 }

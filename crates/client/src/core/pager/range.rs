@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
     KeyRange, KeyValue, Range, RangeEnd, RangeResult, RequestBody, ResponseBody, RevisionBounds,
-    SortTarget, StoreError,
+    SHORT_VALUE_BYTES, SortTarget, StoreError,
 };
 
 use crate::core::dispatcher::CallResult;
@@ -227,7 +227,7 @@ impl RangePager {
     /// Sorts the pairs, and drops those beyond the limit. They arrived in ascending key order and
     /// the sort is stable, so ties stay in that order, as on a node.
     fn sort_and_truncate(&mut self) {
-        let Range { sort, descending, keys_only, .. } = self.range;
+        let Range { sort, descending, keys_only, short_values, .. } = self.range;
         self.pairs.sort_by(|a, b| {
             let order = match sort {
                 SortTarget::Key => a.key.cmp(&b.key),
@@ -240,7 +240,8 @@ impl RangePager {
         });
         self.pairs.truncate(usize::try_from(self.limit()).unwrap_or(usize::MAX));
         if keys_only && self.is_done() {
-            for pair in &mut self.pairs {
+            let kept_bytes = if short_values { SHORT_VALUE_BYTES } else { 0 };
+            for pair in self.pairs.iter_mut().filter(|pair| pair.value.len() > kept_bytes) {
                 pair.value = Bytes::new();
             }
         }

@@ -9,7 +9,10 @@ fn closed_with_history() -> World {
     disks[0].users.replace(options(None));
     let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
     for value in ["first", "second", "third"] {
-        commit(&mut world, Operation::Put { key: "app/k".into(), value: value.into() });
+        commit(
+            &mut world,
+            Operation::Put { key: "app/k".into(), value: value.into(), ttl_ms: None },
+        );
     }
     commit(&mut world, changing(UserChange::AddRole("later".into())));
     commit(&mut world, grant_role("later"));

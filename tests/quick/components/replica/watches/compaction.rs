@@ -163,6 +163,7 @@ fn large_revision_that_the_history_drops_can_be_read_again_while_it_is_being_rea
         world.change(Operation::Put {
             key: format!("a{key}").into(),
             value: vec![0; 1 << 20].into(),
+            ttl_ms: None,
         });
     }
     world.change(Operation::SetHistoryLimit { max_bytes: 1 << 20 });

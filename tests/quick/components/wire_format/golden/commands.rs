@@ -26,6 +26,7 @@ fn command_of_a_named_compare_and_set() {
         key: Bytes::from_static(b"k"),
         expected: None,
         new: Bytes::from_static(b"new"),
+        ttl_ms: None,
     };
     let (write, head) = named_write(operation);
     assert_bytes(

@@ -55,8 +55,8 @@ fn write_state() -> Vec<u8> {
         let value = Bytes::from(vec![7; number as usize]);
         let closed = ClientId::Ephemeral { born: ClusterTime(number - 1), nonce: number - 1 };
         let operation = match number % 4 {
-            0 => Operation::CompareAndSet { key, expected: None, new: value },
-            1 => Operation::Put { key, value },
+            0 => Operation::CompareAndSet { key, expected: None, new: value, ttl_ms: None },
+            1 => Operation::Put { key, value, ttl_ms: None },
             2 => Operation::CloseSession { client: closed },
             _ => Operation::Delete { key },
         };

@@ -170,7 +170,7 @@ fn join(ids: [i64; KEYS]) -> (Script, Node, Contender) {
     let mut node = Node { keys, revision: created(KEYS - 1), ..Node::default() };
     let mut script = Script::with_put_at_leader();
     script.written(A, node.revision.0, false);
-    let request = LockRequest::new("job/".into(), lease);
+    let request = LockRequest::new("job/".into(), lease, crate::LockMode::Exclusive);
     let Op::Range(mut older) = request.txn(Bytes::new()).then.remove(0) else { panic!() };
     older.create.max = created(KEYS - 2);
     let reply = script.done().map(|_| node.last(&older));

@@ -108,7 +108,11 @@ impl Script {
     }
 
     fn operation() -> Operation {
-        Operation::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") }
+        Operation::Put {
+            key: Bytes::from_static(b"k"),
+            value: Bytes::from_static(b"v"),
+            ttl_ms: None,
+        }
     }
 
     fn put(&mut self) {

@@ -67,7 +67,7 @@ impl SlowLink {
 
     fn put(&mut self, bytes: usize, timeout_ms: u64) -> CallId {
         let Script { dispatcher, now, .. } = &mut self.script;
-        let put = Operation::Put { key: "k".into(), value: vec![0; bytes].into() };
+        let put = Operation::Put { key: "k".into(), value: vec![0; bytes].into(), ttl_ms: None };
         dispatcher.begin_write(*now, *now + Duration::from_millis(timeout_ms), put, None)
     }
 

@@ -8,6 +8,12 @@
 //! contender therefore joins by reading only the last keys in key order, which tells it where the
 //! older keys end, and sorts only up to there. If lease ids rise with time, that part of the range is
 //! nearly empty by its turn.
+//!
+//! A contender for a slot or a shared lock shows its [`LockMode`] in its value, and finds its turn with
+//! a [`survey`]. To all others, it is an ordinary contender.
+
+mod mode;
+mod survey;
 
 use std::collections::BTreeSet;
 
@@ -19,6 +25,8 @@ use kvstore_protocol::client::{
     Relation, RequestBody, ResponseBody, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
+pub use self::mode::LockMode;
+use self::survey::{Survey, Verdict};
 use super::{CallId, CallResult, Dispatcher, WatchId, WatchOptions};
 use crate::core::{Error, Rejection, Reply, Result};
 
@@ -64,24 +72,31 @@ pub struct LockRequest {
     queue: KeyRange,
     key: Bytes,
     lease: LeaseId,
+    mode: LockMode,
 }
 
 impl LockRequest {
     /// Creates the request of `lease` for the lock whose keys start with `prefix`.
     #[must_use]
-    pub fn new(prefix: Bytes, lease: LeaseId) -> Self {
+    pub fn new(prefix: Bytes, lease: LeaseId, mode: LockMode) -> Self {
         let key = [&prefix, lease.to_string().as_bytes()].concat().into();
-        Self { queue: KeyRange::prefix(prefix), key, lease }
+        Self { queue: KeyRange::prefix(prefix), key, lease, mode }
     }
 
-    /// Returns the transaction that puts the contender's key, with `value`, at the end of the
-    /// queue.
+    /// Returns the transaction that puts the contender's key at the end of the queue. The key has
+    /// `value` if the mode is exclusive.
     #[must_use]
     pub fn txn(&self, value: Bytes) -> Txn {
+        let page = self.survey(&self.queue).and_then(|survey| survey.next_page());
         Txn::default()
             .when(Compare::version(self.key.clone(), Relation::Equal, 0))
-            .then(last_keys(self.queue.clone(), LOOKAHEAD_KEYS))
-            .then(Put::new(&self.key, value).with_lease(self.lease))
+            .then(page.unwrap_or_else(|| last_keys(self.queue.clone(), LOOKAHEAD_KEYS)))
+            .then(Put::new(&self.key, self.mode.value().unwrap_or(value)).with_lease(self.lease))
+    }
+
+    /// Starts a survey of `older`, unless the mode is exclusive.
+    fn survey(&self, older: &KeyRange) -> Option<Survey> {
+        (self.mode != LockMode::Exclusive).then(|| Survey::new(self.mode, older.clone()))
     }
 
     /// Creates the contender from `reply`, the result of running [`txn`](Self::txn). `renewal` is
@@ -103,6 +118,7 @@ impl LockRequest {
         let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
             older: self.queue.clone(),
+            survey: self.survey(&self.queue),
             request: self,
             token: reply.revision,
             renewal,
@@ -112,6 +128,7 @@ impl LockRequest {
             key_watch: WatchId(key_watch.0),
             predecessor_watch: WatchId(predecessor_watch.0),
             ahead: None,
+            is_reading_on: false,
             has_other_keys: false,
             custom_key: None,
             reported_key: None,
@@ -132,9 +149,9 @@ fn last_keys(keys: KeyRange, limit: u64) -> Range {
 pub enum Standing {
     /// The contender does not know yet whether an older one is in the queue.
     Joining,
-    /// An older contender may still be in the queue.
+    /// An older contender may still be in the way.
     Queued,
-    /// No older contender is left, but the lease is guaranteed for less than half of its TTL, as
+    /// No older contender is in the way, but the lease is guaranteed for less than half of its TTL, as
     /// happens after an outage. The contender gets the lock after the next renewal.
     AwaitingRenewal,
     /// The contender holds the lock until its lease's deadline.
@@ -201,6 +218,10 @@ pub struct Contender {
     older: KeyRange,
     /// The keys of all older contenders, while `predecessor_watch` covers the whole queue.
     ahead: Option<BTreeSet<Bytes>>,
+    /// The latest pass over the queue, which replaces `ahead` unless the mode is exclusive.
+    survey: Option<Survey>,
+    /// Whether the next read continues that pass.
+    is_reading_on: bool,
     /// Whether the queue's prefix has had a key that is not a contender. The contender then does not
     /// follow the whole queue, because such keys may be large and busy. Nor does it sort the queue,
     /// because they may be more than one request can examine.
@@ -217,7 +238,7 @@ impl Contender {
         &self.request.key
     }
 
-    /// Returns the fencing token, which is higher than that of every earlier holder.
+    /// Returns the fencing token, which is higher than that of every older contender.
     #[must_use]
     pub fn token(&self) -> Revision {
         self.token
@@ -327,6 +348,9 @@ impl Contender {
             while dispatcher.watches.contains(watch) {
                 match dispatcher.watches.take_changes(watch) {
                     Ok(None) => break,
+                    Ok(Some(changes)) if watch != self.key_watch && self.survey.is_some() => {
+                        self.on_surveyed_events(dispatcher, &changes.events)?;
+                    }
                     Ok(Some(changes)) if watch != self.key_watch && self.ahead.is_some() => {
                         self.on_queue_events(dispatcher, &changes.events)?;
                     }
@@ -346,7 +370,7 @@ impl Contender {
         }
         let is_watching = dispatcher.watches.contains(self.key_watch)
             && (!self.is_waiting() || dispatcher.watches.contains(self.predecessor_watch));
-        if !is_watching && self.reading.is_none() {
+        if !is_watching && self.reading.is_none() && !self.is_lost() {
             self.read_position(dispatcher, now);
             has_acted = true;
         }
@@ -370,11 +394,35 @@ impl Contender {
         Ok(())
     }
 
+    /// Follows one revision of the keys that the survey has found, and of the contender's own.
+    fn on_surveyed_events(&mut self, dispatcher: &mut Dispatcher, events: &[Event]) -> Result<()> {
+        let survey = self.survey.as_mut().expect("the caller has checked that");
+        let mut has_moved = false;
+        for Event { pair, .. } in events.iter().filter(|event| leaves_queue(event)) {
+            if pair.key == self.request.key {
+                return Err(Error::LockLost);
+            }
+            has_moved |= survey.on_left(&pair.key);
+        }
+        if has_moved && !(survey.is_complete() && survey.is_blocked()) {
+            dispatcher.cancel_watch(self.predecessor_watch);
+            if survey.is_complete() {
+                self.standing = Standing::AwaitingRenewal;
+            }
+        }
+        Ok(())
+    }
+
     /// Starts reading the contender's position in the queue. The read also checks that the
     /// contender's key still exists. Its lease may have expired while it waited, and then a later
     /// contender would also find no predecessor and take the lock.
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
-        let range = if self.has_other_keys {
+        if !std::mem::take(&mut self.is_reading_on) {
+            self.survey = self.request.survey(&self.older);
+        }
+        let range = if let Some(page) = self.survey.as_ref().and_then(Survey::next_page) {
+            page
+        } else if self.has_other_keys {
             // A filter would let the node examine any number of keys for one page.
             last_keys(self.older.clone(), SEARCH_PAGE_KEYS)
         } else {
@@ -409,14 +457,61 @@ impl Contender {
             let Some(OpResult::Range(page)) = result.results.first() else {
                 return Err(Error::unexpected_result());
             };
-            if order == Some(SortTarget::Key) {
-                self.narrow(page)?;
+            if self.survey.is_some() {
+                self.on_surveyed_page(dispatcher, page, revision)?;
+            } else {
+                if order == Some(SortTarget::Key) {
+                    self.narrow(page)?;
+                }
+                self.on_older_keys(dispatcher, page, revision);
             }
-            self.on_older_keys(dispatcher, page, revision);
         }
-        if !dispatcher.watches.contains(self.key_watch) {
+        if !self.is_lost() && !dispatcher.watches.contains(self.key_watch) {
             watch_after(dispatcher, self.key_watch, KeyRange::key(self.key().clone()), revision);
         }
+        Ok(())
+    }
+
+    /// Adds `page` to the survey, and acts on its verdict.
+    fn on_surveyed_page(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        page: &RangeResult,
+        seen_at: Revision,
+    ) -> Result<()> {
+        dispatcher.cancel_watch(self.predecessor_watch);
+        let older = Vec::from_iter(page.pairs.iter().filter(|pair| self.is_behind(pair)));
+        self.custom_key =
+            older.iter().find(|pair| has_custom_key(pair)).map(|pair| pair.key.clone());
+        let mut survey = self.survey.take().expect("the caller has checked that");
+        if survey.since.is_none() {
+            self.narrow(page)?;
+        }
+        let rest = page.pairs.last().filter(|_| page.more).map(|lowest| &lowest.key);
+        survey.on_page(older.into_iter(), rest, seen_at);
+        match survey.verdict(self.key()) {
+            Verdict::Enter => self.standing = Standing::AwaitingRenewal,
+            Verdict::ReadOn => self.is_reading_on = true,
+            Verdict::Await(keys) => {
+                self.standing = Standing::Queued;
+                watch_after(
+                    dispatcher,
+                    self.predecessor_watch,
+                    keys,
+                    survey.since.unwrap_or(seen_at),
+                );
+            }
+            Verdict::Disagree(theirs) => {
+                let ours = self.request.mode;
+                let message = format!(
+                    "the lock is in use with another mode ({theirs}) than this one ({ours}): give \
+                     all callers the same, or wait until the lock is free"
+                );
+                self.standing = Standing::Lost(LockLoss::Failed(Rejection::Invalid.error(message)));
+                self.stop(dispatcher);
+            }
+        }
+        self.survey = Some(survey);
         Ok(())
     }
 
