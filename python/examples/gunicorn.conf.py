@@ -1,6 +1,14 @@
-"""Starts the job in each worker, because no thread survives a fork."""
+"""Registers the master, which outlasts reloads, and starts the job in each worker."""
 
+import socket
 import threading
+
+import kvstore
+
+
+def when_ready(server: object) -> None:
+    host = socket.gethostname()
+    kvstore.Client().register(f"services/shop/{host}", f"{host}:8000")
 
 
 def post_worker_init(worker: object) -> None:

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import socket
 import time
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -10,8 +9,6 @@ import kvstore
 
 client = kvstore.Client()
 config = client.with_options(stale=True).mirror("config/")
-host = socket.gethostname()
-client.register(f"services/shop/{host}", f"{host}:8000")
 
 
 def app(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:

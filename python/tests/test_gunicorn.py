@@ -26,6 +26,7 @@ def test_service(servers: Servers, client: Client, kind: list[str], preload: lis
     client.put("config/greeting", "Hello")
     client.put("visits", "0")
     reports = client.watch("report")
+    services = client.watch("services/", prefix=True)
 
     def visit(_: object = None) -> str:
         with urllib.request.urlopen(f"http://{address}", timeout=PATIENCE) as response:
@@ -59,6 +60,7 @@ def test_service(servers: Servers, client: Client, kind: list[str], preload: lis
         for _ in range(2):
             master.send_signal(signal.SIGHUP)
             worker, contenders = check("Reloaded", contenders)
+        assert len(list(iter(lambda: services.next(0), None))) == 1
         holder = queue_of(client, "reporter")[0].key
         os.kill(worker, signal.SIGKILL)
         check("Replaced", {holder})

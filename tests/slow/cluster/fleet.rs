@@ -38,6 +38,7 @@ fn registration_survives_an_outage_and_a_pause_and_yields_to_a_newer_one() -> Re
     kill(&mut cluster, 0)?;
     let mut old = with_job(&cluster, &["register", "web", "old", "--ttl=1s"])?;
     old.expect("started")?;
+    old.expect_on_stderr("no leader responds")?;
     cluster.start(0)?;
     await_value(&cluster, Some("old"))?;
     old.signal(Signal::STOP)?;

@@ -18,6 +18,8 @@ use crate::driver::system_random;
 
 /// How long [`AsyncClient::register`] waits for the first attempt.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// How soon an outage is reported.
+const REPORT_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two attempts, so that a busy key causes no flood of writes.
@@ -84,10 +86,15 @@ impl AsyncClient {
         let state = Mutex::new(State { is_healthy, ..State::default() });
         let keeper =
             Arc::new(Keeper { client, registrant, ttl, id, lease: Mutex::default(), state });
-        let running = Arc::clone(&keeper);
-        let task = self.shared().spawn_task(async move { running.run().await });
-        let task = task.map_err(|error| Error::out_of_resources("start a thread", &error))?;
-        Ok(AsyncRegistration { keeper, task: Some(task) })
+        let no_thread = |error| Error::out_of_resources("start a thread", &error);
+        let (running, reporting) = (Arc::clone(&keeper), Arc::clone(&keeper));
+        let tasks = vec![
+            self.shared().spawn_task(async move { running.run().await }).map_err(no_thread)?,
+            self.shared()
+                .spawn_task(async move { reporting.report_outages().await })
+                .map_err(no_thread)?,
+        ];
+        Ok(AsyncRegistration { keeper, tasks })
     }
 }
 
@@ -97,8 +104,8 @@ impl AsyncClient {
 #[must_use = "dropping a registration removes its key"]
 pub struct AsyncRegistration {
     keeper: Arc<Keeper>,
-    /// Keeps the key until it is taken.
-    task: Option<Task<()>>,
+    /// They keep the key until they are dropped.
+    tasks: Vec<Task<()>>,
 }
 
 /// What a registration shares with its task.
@@ -135,11 +142,7 @@ impl AsyncRegistration {
     /// its lease may have expired, and while a newer registration has the key.
     #[must_use]
     pub fn is_registered(&self) -> bool {
-        let renewal = lock(&self.keeper.lease).as_ref().map(|lease| lease.deadline());
-        let client = self.client();
-        let now = client.now();
-        let is_valid = renewal.is_some_and(|at| now < client.shared().lock().clock.to_client(at));
-        is_valid && lock(&self.keeper.state).is_held
+        self.keeper.has_valid_lease() && lock(&self.keeper.state).is_held
     }
 
     /// Returns why the latest attempt has failed, if it has. The registration keeps trying, except
@@ -175,10 +178,10 @@ impl AsyncRegistration {
         }
     }
 
-    /// Ends the task, and takes the lease. A lease that the task is just storing has no key yet, and
-    /// is revoked when the task has ended.
+    /// Ends the tasks, and takes the lease. A lease that a task is just storing has no key yet, and
+    /// is revoked when that task has ended.
     fn stop(&mut self) -> Option<AsyncLease> {
-        self.task = None;
+        self.tasks.clear();
         lock(&self.keeper.lease).take()
     }
 
@@ -228,6 +231,27 @@ impl Keeper {
             }
             self.client.sleep_until(next_attempt).await;
         }
+    }
+
+    /// Reports the outages that `run` notices only when a call times out, or not at all while it watches.
+    async fn report_outages(&self) {
+        for period in 0_u64.. {
+            self.client.sleep_until(self.client.now() + REPORT_PERIOD).await;
+            let state = lock(&self.state);
+            let (is_held, awaits_result) =
+                (state.is_held, state.is_healthy && state.report.is_none());
+            drop(state);
+            if is_held || period == 0 && awaits_result {
+                let is_registered = is_held && self.has_valid_lease();
+                self.report((!is_registered).then_some(Report::Failed(Error::TimedOut)), is_held);
+            }
+        }
+    }
+
+    fn has_valid_lease(&self) -> bool {
+        let deadline = lock(&self.lease).as_ref().map(AsyncLease::deadline);
+        let now = self.client.now();
+        deadline.is_some_and(|at| now < self.client.shared().lock().clock.to_client(at))
     }
 
     /// Claims the key, or withdraws it unless the service `is_healthy`. Returns the revision of a
@@ -293,6 +317,9 @@ impl Keeper {
         let before = kind(&lock(&self.state).report);
         match &report {
             _ if kind(&report) == before => {}
+            Some(Report::Failed(Error::TimedOut)) => {
+                log::warn!("cannot register {}: no leader responds; still trying", self.name())
+            }
             Some(Report::Failed(error)) => log::warn!("cannot register {}: {error}", self.name()),
             Some(Report::Superseded) => {
                 log::info!("a newer process has registered {}", self.name())

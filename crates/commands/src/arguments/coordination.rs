@@ -146,7 +146,7 @@ pub(crate) enum LeaseCommand {
 #[derive(Debug, Args)]
 pub(crate) struct LockWait {
     /// Exit with 1 instead of waiting if the lock is held
-    #[arg(long)]
+    #[arg(short, long)]
     no_wait: bool,
     /// Exit with 1 if the lock is still held after this time, such as 30s [default: no limit]
     ///
@@ -180,7 +180,7 @@ pub(crate) struct LockArguments {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
     /// Hold the lock together with any number of other readers, but with no caller that omits this
-    #[arg(long, conflicts_with = "slots")]
+    #[arg(short, long, conflicts_with = "slots")]
     shared: bool,
     /// Release the lock as soon as COMMAND exits, and leave its background processes running, like
     /// `flock --close`

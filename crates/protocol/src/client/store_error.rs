@@ -100,9 +100,7 @@ pub enum StoreError {
     #[error("a condition compares a value that is not a decimal number of at most 64 bits")]
     NotANumber,
     /// The TTL of a key cannot be changed, because the node has not made the key's lease for it.
-    #[error(
-        "the key is attached to lease {0}, which is not its own; to give it a TTL, put it again"
-    )]
+    #[error("the key ends with lease {0}, so it has no TTL of its own to change")]
     KeyHasLease(LeaseId),
 }
 

@@ -16,9 +16,9 @@ fn requests_with_an_unknown_field(id: u64) -> [Vec<u8>; 2] {
     request(id).encode(&mut out);
     let (head, rest) = out.as_slice().split_at(OPTIONS_AT);
     let body = rest.strip_prefix(&0_u32.to_le_bytes()).expect("the request has no options");
-    // The known options come first, and their defaults take seven zero bytes.
-    let options = [0, 0, 0, 0, 0, 0, 0, 1];
-    [[head, &8_u32.to_le_bytes(), &options, body].concat(), [out.as_slice(), &[1]].concat()]
+    // The known options come first, and their defaults take eight zero bytes.
+    let options = [0, 0, 0, 0, 0, 0, 0, 0, 1];
+    [[head, &9_u32.to_le_bytes(), &options, body].concat(), [out.as_slice(), &[1]].concat()]
 }
 
 #[test]

@@ -49,11 +49,10 @@ impl Survey {
         Self { mode, peers, others, oldest_peer, unread: Some(older), since }
     }
 
-    /// Returns the read of the next page, or `None` after the last. The first has about twice as many
-    /// keys as must be gone, so that the next pass overlaps with the turns of the others.
+    /// Returns the read of the next page, or `None` after the last. The first has just enough keys to
+    /// block this contender, so that usually only one release wakes it.
     pub(super) fn next_page(&self) -> Option<Range> {
-        let first = (self.mode.capacity() as u64).saturating_add(1).saturating_mul(2);
-        let limit = if self.since.is_none() { first } else { u64::MAX };
+        let limit = if self.since.is_none() { self.mode.capacity() as u64 } else { u64::MAX };
         Some(last_keys(self.unread.clone()?, limit.min(SEARCH_PAGE_KEYS)).with_short_values(true))
     }
 
