@@ -2,13 +2,14 @@
 //!
 //! docs/internals/failover.md explains where that time goes.
 
+use std::collections::VecDeque;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use criterion::Criterion;
-use kvstore_client::{Client, Term};
+use kvstore_client::{Client, KeyRange, Term, WatchOptions};
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 
@@ -27,20 +28,38 @@ const PUTS_BEFORE_KILL: usize = 20;
 /// leader's connections in TIME_WAIT for a minute. If a later redial reuses the ports of one, Linux
 /// refuses only its second SYN, two ticks later. That would delay a few percent of the trials.
 const TRIALS_PER_CLUSTER: usize = 12;
-/// How long a client calls before a freeze. A restarted node replaces a leader early only once it
-/// has timed the heartbeats for 500 ms, and a client hedges early only once it has timed its calls.
-const WARM_UP: Duration = Duration::from_millis(700);
-/// The pause between two calls of the warm-up.
-const PAUSE: Duration = Duration::from_millis(2);
+/// How long a new cluster runs before a freeze. It replaces a leader early only once it has timed the
+/// heartbeats for 500 ms.
+const NEW_CLUSTER_AGE: Duration = Duration::from_millis(600);
+/// How long a client calls before a freeze.
+const STEADY_CALLS: Duration = Duration::from_millis(150);
+/// How long a frozen leader stays so after it has been replaced. That is longer than the election
+/// timeout, so the freeze is no false alarm.
+const FREEZE: Duration = Duration::from_millis(300);
+/// A short pause of the leader, and the time from then until the freeze.
+const PAUSE: Duration = Duration::from_millis(60);
+const AFTER_PAUSE: Duration = Duration::from_secs(10);
+/// How many idle clusters wait for that time together, so that a trial need not wait for all of it.
+const PAUSED_CLUSTERS: usize = 4;
 
 /// Makes one call, and returns the term of the node that served it.
 type Call = fn(&Client) -> Result<Term>;
+
+/// A failover that has just ended.
+struct Failover {
+    /// The old leader.
+    leader: usize,
+    signalled: Instant,
+    latency: Duration,
+    /// The client that has found the new leader.
+    client: Client,
+}
 
 /// Runs the benchmarks in which the leader exits, and adds their latencies to `table`.
 pub(crate) fn run_exits(criterion: &mut Criterion, table: &mut Table) {
     let mut group = table.group(criterion, "failover");
     for (name, signal) in [("SIGKILL", Signal::KILL), ("SIGTERM", Signal::TERM)] {
-        measure(&mut group, name, Nodes::start, |nodes| fail_over(nodes, signal, write));
+        measure(&mut group, name, Nodes::start, |nodes| end_leader(nodes, signal));
     }
     measure(&mut group, "SIGKILL, 16 writers", start_with_keys, fail_over_under_load);
 }
@@ -48,10 +67,13 @@ pub(crate) fn run_exits(criterion: &mut Criterion, table: &mut Table) {
 /// Runs the benchmarks in which the leader freezes, and adds their latencies to `table`.
 pub(crate) fn run_freezes(criterion: &mut Criterion, table: &mut Table) {
     let mut group = table.group(criterion, "failover");
-    let calls: [(&str, Call); 2] = [("SIGSTOP", write), ("SIGSTOP, only reads", read)];
-    for (name, call) in calls {
-        measure(&mut group, name, Nodes::start, |nodes| fail_over(nodes, Signal::STOP, call));
-    }
+    let freeze_during = |call: Call| move |nodes: &mut Nodes| freeze(nodes, call, STEADY_CALLS);
+    group.measure("SIGSTOP", start_and_settle, freeze_during(write));
+    group.measure("SIGSTOP, only reads", start_and_settle, freeze_during(read));
+    group.measure("SIGSTOP, watch event", start_and_settle, freeze_under_watcher);
+    group.measure("SIGSTOP after a restart", start_and_settle, freeze_after_restart);
+    let start_paused = || (0..PAUSED_CLUSTERS).map(|_| start_and_pause()).collect();
+    group.measure("SIGSTOP after a pause", start_paused, freeze_after_pause);
 }
 
 fn write(client: &Client) -> Result<Term> {
@@ -79,16 +101,25 @@ fn measure(
     });
 }
 
-/// Sends `signal` to the leader, and returns how long it took until `call` was served in a later
-/// term. It then restarts the old leader. Criterion's budget includes that time and the warm-up,
-/// although its result does not.
-fn fail_over(nodes: &mut Nodes, signal: Signal, call: Call) -> Result<Duration> {
+/// Sends `signal` to the leader, and returns how long it took until a write was acknowledged in a later
+/// term. It then restarts the old leader. Criterion's budget includes that time, although its result
+/// does not.
+fn end_leader(nodes: &mut Nodes, signal: Signal) -> Result<Duration> {
+    let Failover { leader, latency, .. } = fail_over(nodes, signal, write, Duration::ZERO)?;
+    let status = nodes.cluster.wait_for_exit(leader)?;
+    ensure!(signal != Signal::TERM || status.success(), "the old leader ended with {status}");
+    nodes.cluster.start(leader)?;
+    Ok(latency)
+}
+
+/// Repeats `call` for the time `before`, sends `signal` to the leader, and continues until a call is
+/// served in a later term.
+fn fail_over(nodes: &Nodes, signal: Signal, call: Call, before: Duration) -> Result<Failover> {
     // Each trial has a new client, because a client waits longer for a leader after recent delays.
     let (mut leader, client) = nodes.connect(Role::Leader)?;
     let mut term = call(&client)?;
     let began = Instant::now();
-    while signal == Signal::STOP && began.elapsed() < WARM_UP {
-        thread::sleep(PAUSE);
+    while began.elapsed() < before {
         let latest = call(&client)?;
         // A stall of the machine can cause an election.
         if latest > term {
@@ -102,16 +133,72 @@ fn fail_over(nodes: &mut Nodes, signal: Signal, call: Call) -> Result<Duration> 
     while call(&client)? == term {
         ensure!(signalled.elapsed() < TIMEOUT, "the leader still leads after {TIMEOUT:?}");
     }
-    let latency = signalled.elapsed();
+    Ok(Failover { leader, signalled, latency: signalled.elapsed(), client })
+}
 
-    // Replace a stopped process instead of continuing it. Its followers would otherwise take the
-    // freeze for a false alarm, and leave the later trials to their election timers.
-    if signal == Signal::STOP {
-        nodes.cluster.signal(leader, Signal::KILL)?;
+fn start_and_settle() -> Result<Nodes> {
+    Nodes::start().inspect(|_| thread::sleep(NEW_CLUSTER_AGE))
+}
+
+/// Times a [`fail_over`] from a frozen leader, which then continues.
+fn freeze(nodes: &Nodes, call: Call, before: Duration) -> Result<Duration> {
+    let Failover { leader, latency, .. } = fail_over(nodes, Signal::STOP, call, before)?;
+    thaw(nodes, leader).map(|()| latency)
+}
+
+fn thaw(nodes: &Nodes, frozen: usize) -> Result<()> {
+    thread::sleep(FREEZE);
+    nodes.cluster.signal(frozen, Signal::CONT)
+}
+
+/// Returns the time from a freeze until a watcher on the frozen leader has the event of a later write.
+fn freeze_under_watcher(nodes: &mut Nodes) -> Result<Duration> {
+    loop {
+        let (watched, client) = nodes.connect(Role::Leader)?;
+        let mut watcher = client.watch(KeyRange::key("after"), WatchOptions::default())?;
+        let Failover { leader, signalled, client, .. } =
+            fail_over(nodes, Signal::STOP, write, STEADY_CALLS)?;
+        client.put("after", "value")?;
+        watcher.next_timeout(TIMEOUT)?.context("the event has not arrived")?;
+        let latency = signalled.elapsed();
+        thaw(nodes, leader)?;
+        // After an election before the freeze, the watcher's node has stayed healthy.
+        if leader == watched {
+            return Ok(latency);
+        }
     }
-    let status = nodes.cluster.wait_for_exit(leader)?;
-    ensure!(signal != Signal::TERM || status.success(), "the old leader ended with {status}");
-    nodes.cluster.start(leader)?;
+}
+
+/// Times a freeze just after a follower has restarted.
+fn freeze_after_restart(nodes: &mut Nodes) -> Result<Duration> {
+    let (follower, _) = nodes.connect(Role::Follower)?;
+    nodes.cluster.signal(follower, Signal::TERM)?;
+    nodes.cluster.wait_for_exit(follower)?;
+    nodes.cluster.start(follower)?;
+    freeze(nodes, write, STEADY_CALLS / 10)
+}
+
+/// Starts a cluster, and pauses its leader while a client writes. Returns when the pause ended.
+fn start_and_pause() -> Result<(Nodes, Instant)> {
+    let nodes = start_and_settle()?;
+    let (leader, client) = nodes.connect(Role::Leader)?;
+    write(&client)?;
+    nodes.cluster.signal(leader, Signal::STOP)?;
+    let writing = thread::spawn(move || write(&client));
+    thread::sleep(PAUSE);
+    nodes.cluster.signal(leader, Signal::CONT)?;
+    let ended = Instant::now();
+    writing.join().expect("the writer has panicked")?;
+    Ok((nodes, ended))
+}
+
+/// Times a freeze on the first of the `paused` clusters, and replaces that cluster.
+fn freeze_after_pause(paused: &mut VecDeque<(Nodes, Instant)>) -> Result<Duration> {
+    let (nodes, ended) = paused.pop_front().expect("each trial adds a cluster");
+    thread::sleep((AFTER_PAUSE - STEADY_CALLS).saturating_sub(ended.elapsed()));
+    let Failover { latency, .. } = fail_over(&nodes, Signal::STOP, write, STEADY_CALLS)?;
+    drop(nodes);
+    paused.push_back(start_and_pause()?);
     Ok(latency)
 }
 

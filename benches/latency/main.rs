@@ -16,6 +16,7 @@
 //! wait for a disk or a socket therefore also time each operation, for the closing [`table`].
 
 mod cluster;
+mod disturbance;
 mod failover;
 mod floor;
 mod framing;
@@ -56,9 +57,9 @@ fn main() -> Result<()> {
     store::run(&mut criterion(2));
     log::run(&mut criterion(3), &mut table);
     cluster::run(&mut criterion(2), &mut table);
-    failover::run_exits(&mut criterion(45), &mut table);
-    // A freeze follows a long warm-up, so the usual number of samples would not fit into the time.
-    failover::run_freezes(&mut criterion_with_samples(45, 10), &mut table);
+    failover::run_exits(&mut criterion(30), &mut table);
+    // A freeze is long, so the usual number of samples would not fit into the time.
+    failover::run_freezes(&mut criterion_with_samples(18, 10), &mut table);
     Criterion::default().configure_from_args().final_summary();
 
     table.print();

@@ -7,6 +7,11 @@ use anyhow::Result;
 use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, SamplingMode};
 
+use crate::disturbance::CpuTimes;
+
+/// A row is marked if other programs have used more than this percentage of the CPU time. The kernel's
+/// work for the benchmark's own syncs stays below it.
+const DISTURBING_PERCENT: u64 = 12;
 /// With fewer latencies than this, a single slow operation or two would decide the p99.
 const MIN_COUNT_FOR_P99: usize = 200;
 
@@ -45,11 +50,11 @@ impl Table {
         if self.rows.is_empty() {
             return;
         }
-        let print_line = |[name, count, p50, p99, max]: [&str; 5]| {
-            println!("{name:<28} {count:>7} {p50:>12} {p99:>12} {max:>12}");
+        let print_line = |[name, count, p50, p99, max, mark]: [&str; 6]| {
+            println!("{name:<32} {count:>7} {p50:>12} {p99:>12} {max:>12}{mark}");
         };
         println!();
-        print_line(["latency", "count", "p50", "p99", "max"]);
+        print_line(["latency", "count", "p50", "p99", "max", ""]);
         for row in &self.rows {
             let count = row.ascending.len();
             let [p50, p99, max] = [50, 99, 100]
@@ -61,7 +66,15 @@ impl Table {
                 &p50,
                 p99,
                 &max,
+                if row.others_percent > DISTURBING_PERCENT { " *" } else { "" },
             ]);
+        }
+        let worst = self.rows.iter().map(|row| row.others_percent).max().unwrap_or(0);
+        if worst > DISTURBING_PERCENT {
+            println!(
+                "\n* Other programs used up to {worst} % of the CPU time, so these times are too \
+                 long. Repeat the run on an idle machine."
+            );
         }
     }
 }
@@ -72,6 +85,8 @@ struct Row {
     name: String,
     /// This is never empty.
     ascending: Vec<Duration>,
+    /// The share of the CPU time that other programs have used meanwhile.
+    others_percent: u64,
 }
 
 impl Row {
@@ -101,7 +116,7 @@ impl Group<'_> {
         set_up: impl FnOnce() -> Result<T>,
         mut operation: impl FnMut(&mut T) -> Result<Duration>,
     ) {
-        let group = self.name;
+        let (group, before) = (self.name, CpuTimes::read());
         let mut state = LazyCell::new(|| {
             set_up().unwrap_or_else(|error| panic!("cannot set up {group}/{name}: {error:#}"))
         });
@@ -129,8 +144,12 @@ impl Group<'_> {
         });
         if !latencies.is_empty() {
             latencies.sort_unstable();
-            let row = Row { group: group.to_owned(), name: name.to_owned(), ascending: latencies };
-            self.table.rows.push(row);
+            // The time of the nodes counts as this process's only once they have ended.
+            drop(state);
+            let times = CpuTimes::read().zip(before);
+            let others_percent = times.map_or(0, |(after, before)| after.percent_of_others(before));
+            let (group, name) = (group.to_owned(), name.to_owned());
+            self.table.rows.push(Row { group, name, ascending: latencies, others_percent });
         }
     }
 }

@@ -39,6 +39,8 @@ pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
         "expiring_ca": status.security.expiring_ca,
         "certificate_trouble": status.security.last_error,
         "version": status.version,
+        "probe_wait_us": status.probe_wait_us.clone().and_then(Result::ok),
+        "timer_only": status.probe_wait_us.clone().and_then(Result::err),
         "bounds": resources.collect::<Map<_, _>>(),
     })
 }

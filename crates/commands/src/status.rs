@@ -71,6 +71,9 @@ impl<'a> ClusterStatus<'a> {
         if !self.names.is_empty() {
             head.push("NAME");
         }
+        if self.statuses().any(|status| status.probe_wait_us.is_some()) {
+            head.push("PROBE");
+        }
         write_table(out, &head, self.nodes.iter().map(|node| self.row(node)))?;
         // The node that has applied the most knows best whether the store is full.
         let newest =
@@ -250,6 +253,13 @@ impl<'a> ClusterStatus<'a> {
         row.resize(HEAD.len(), String::new());
         if !self.names.is_empty() {
             row.push(node.id.and_then(|id| self.names.get(id)).unwrap_or_default().to_owned());
+        }
+        if self.statuses().any(|status| status.probe_wait_us.is_some()) {
+            let wait = node.status.as_ref().ok().and_then(|status| status.probe_wait_us.as_ref());
+            row.push(wait.map_or_default(|wait| match wait {
+                Ok(micros) => format!("{} ms", micros / 1_000),
+                Err(why) => format!("off ({})", why.escape_debug()),
+            }));
         }
         row
     }

@@ -2,6 +2,7 @@
 //! and then that a lock and a watch survive a failover.
 
 use std::fmt::Display;
+use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
@@ -244,7 +245,20 @@ impl Quest {
         seen(8, what, format_args!("node {} restarted, has all keys", old + 1))
     }
 
+    /// Waits until one follower has timed the heartbeats, which takes the first 500 ms of a cluster.
+    fn await_probes(&self) {
+        let start = Instant::now();
+        let probes = |node| {
+            self.cluster.status(node).is_ok_and(|it| matches!(it.probe_wait_us, Some(Ok(_))))
+        };
+        // On a noisy machine, none ever probes.
+        while !(0..3).any(probes) && start.elapsed() < Duration::from_millis(500) {
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     fn stop_and_continue(&mut self) -> Result<()> {
+        self.await_probes();
         let (leader, _) = self.fail_over(Signal::STOP, "SIGSTOP")?;
         let since = Instant::now();
         self.cluster.signal(leader, Signal::CONT)?;

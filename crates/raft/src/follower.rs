@@ -181,9 +181,10 @@ impl Follower {
         if message.round > 0 {
             let response = HeartbeatResponse { term: core.term(), round: message.round };
             core.send_in_term(from, Message::HeartbeatResponse(response));
-            if liveness.suspicion.time_heartbeat(core, now) {
-                self.probe(core, liveness, now, from);
-            }
+            liveness.suspicion.time_heartbeat(core, now);
+        }
+        if liveness.suspicion.should_measure(core, now) {
+            self.probe(core, liveness, now, from);
         }
     }
 

@@ -51,7 +51,10 @@ impl Follower {
 
     fn request_read(&mut self, core: &mut Core, now: Instant, leader: Member) -> ReadIndex {
         core.numbers.read_request += 1;
-        let message = ReadIndex { term: core.term(), request: core.numbers.read_request };
+        let is_only_probe = self.reads.asked_at().is_none()
+            && core.log.has_version_at(core.log.committed(), ReadIndex::PROBE_VERSION);
+        let request = core.numbers.read_request;
+        let message = ReadIndex { term: core.term(), request, is_only_probe };
         self.reads.on_asked(now, message.request);
         core.send_in_term(leader, Message::ReadIndex(message));
         message
@@ -66,7 +69,7 @@ impl Follower {
         leader: Member,
     ) -> ReadIndex {
         let probe = self.request_read(core, now, leader);
-        liveness.suspicion.on_probe_sent(now, probe.request);
+        liveness.suspicion.on_probe_sent(core, now, probe.request);
         probe
     }
 

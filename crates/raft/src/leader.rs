@@ -398,7 +398,7 @@ impl Leader {
         from: Member,
         message: ReadIndex,
     ) {
-        if let Some(progress) = self.progress.get_mut(&from) {
+        if let Some(progress) = self.progress.get_mut(&from).filter(|_| !message.is_only_probe) {
             progress.read_at = Some(now);
         }
         let reader = ReadOrigin::Remote { follower: from, request: message.request };

@@ -154,7 +154,7 @@ pub use config::Config;
 pub use lag::longest_lap;
 pub use latency::WriteLatency;
 pub use leader_view::MemberProgress;
-pub use liveness::Waiting;
+pub use liveness::{TimerOnly, Waiting};
 pub use log::{Log, Position};
 pub use membership::{ChangeError, Voters};
 pub use node::Raft;

@@ -246,7 +246,10 @@ impl Raft {
         // Each role ignores the responses to requests that the node sent in a previous role.
         match &mut self.role {
             Role::Follower(follower) => match message {
-                Message::AppendEntries(m) => follower.on_append_entries(core, from, m),
+                Message::AppendEntries(m) => {
+                    liveness.suspicion.time_entries(now);
+                    follower.on_append_entries(core, from, m);
+                }
                 Message::Heartbeat(m) => follower.on_heartbeat(core, liveness, now, from, m),
                 Message::InstallSnapshot(m) => follower.on_install_snapshot(core, from, m),
                 Message::RequestVote(m) => follower.on_request_vote(core, liveness, now, from, &m),

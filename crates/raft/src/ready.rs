@@ -170,6 +170,8 @@ pub enum RaftEvent {
         leader: Member,
         /// How long it left a probe without a response.
         silence: Duration,
+        /// For how long this node now waits longer for its leaders.
+        memory: Duration,
     },
     /// A peer violated the protocol, and its message was dropped.
     ProtocolViolation {

@@ -5,7 +5,7 @@ use litemap::LiteMap;
 use super::candidate::Phase;
 use super::core::Core;
 use super::latency::WriteLatency;
-use super::liveness::Liveness;
+use super::liveness::{Liveness, TimerOnly};
 use super::node::{Raft, Role};
 use super::timeouts::Stall;
 use kvstore_core::time::{Duration, Instant};
@@ -90,6 +90,13 @@ impl<'a> Status<'a> {
     /// are not extended.
     pub fn recurring_stall(self) -> Option<Stall> {
         self.core.timeouts.recurring()
+    }
+
+    /// Returns how long this follower lets its leader leave a probe without a response, or `None` if
+    /// this node follows no leader.
+    pub fn probe_wait(self) -> Option<Result<Duration, TimerOnly>> {
+        let Role::Follower(follower) = self.role else { return None };
+        Some(self.liveness.suspicion.own_wait(self.core, follower.leader()?))
     }
 
     /// Returns how long this node takes to store its term, vote and entries.

@@ -198,6 +198,13 @@ pub struct ReadIndex {
     pub term: Term,
     /// An id that the follower chooses for this request and never reuses.
     pub request: u64,
+    /// Whether no read waits for the response, so that the follower needs no quick news of commits.
+    pub is_only_probe: bool,
+}
+
+impl ReadIndex {
+    /// The first cluster version in which `is_only_probe` may be set.
+    pub const PROBE_VERSION: u32 = 7;
 }
 
 /// The response to a read index request.
@@ -344,7 +351,7 @@ layout! {
 }
 layout! { struct Heartbeat { term, commit, round } }
 layout! { struct HeartbeatResponse { term, round } }
-layout! { struct ReadIndex { term, request } }
+layout! { struct ReadIndex { term, request; #[since(7)] is_only_probe } }
 layout! { struct ReadIndexResponse { term, request, read_index } }
 layout! { struct TimeoutNow { term } }
 layout! {

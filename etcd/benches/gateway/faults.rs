@@ -28,9 +28,9 @@ use crate::table::Row;
 
 /// How long the load runs before a fault, and at least how long it runs afterwards.
 const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(50)];
-/// The same for a freeze. A restarted node replaces a frozen leader early only once it has timed
-/// the heartbeats for 500 ms.
-const FREEZE_MARGINS: [Duration; 2] = [Duration::from_millis(700), MARGINS[1]];
+/// The same for a freeze. A new cluster replaces a frozen leader early only once it has timed the
+/// heartbeats for 500 ms. A leader that continued before an election timeout would be a false alarm.
+const FREEZE_MARGINS: [Duration; 2] = [Duration::from_millis(700), Duration::from_millis(300)];
 /// A write can still be acknowledged this long after a fault, before the outage begins.
 const LAST_WRITE: Duration = Duration::from_millis(10);
 /// A frozen leader continues after this time, unless all callers have recovered. Without the limit,
@@ -93,12 +93,11 @@ impl Trial {
                 Ok(())
             })
         })?;
-        // Replace a frozen leader. If it continued soon, kvstore's followers would take the freeze
-        // for a false alarm, and leave the later trials to their election timers.
         if fault == Fault::LeaderFreeze {
-            kill_process(process, Signal::KILL)?;
+            kill_process(process, Signal::CONT)?;
+        } else {
+            servers.revive(victim)?;
         }
-        servers.revive(victim)?;
         Ok(Self { fault_time, calls })
     }
 
@@ -167,55 +166,56 @@ pub(super) fn load_description() -> String {
     )
 }
 
-/// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among
-/// kvstore's.
+/// Repeats `fault` on one system after another, so that no system competes with another for the cores.
+/// etcd gets fewer trials, because each takes seconds.
 pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     println!("  {}; another client starts a put every {SAMPLE_INTERVAL:?}", load_description());
-    let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
-        Fault::LeaderKill => {
-            (plan.start_all_sides()?, [plan.options.kills.into(), plan.options.etcd_kills.into()])
-        }
-        Fault::LeaderFreeze => (plan.start_all_sides()?, [10, 5]),
-        Fault::GatewayKill => (vec![Box::new(Kvstore::start(2)?)], [10, 0]),
+    let counts = match fault {
+        Fault::LeaderKill => [plan.options.kills.into(), plan.options.etcd_kills.into()],
+        Fault::LeaderFreeze => [10, 5],
+        Fault::GatewayKill => return repeat(plan, &mut Kvstore::start(2)?, fault, [10, 0], false),
     };
-    if fault != Fault::GatewayKill && plan.etcd_version.is_some() {
-        sides.push(Box::new(Etcd::start_tuned()?));
-    }
-    let [rounds, etcd_count] = plan.size(counts, [2, 1]);
-    let mut trials: Vec<Vec<Trial>> = sides.iter().map(|_| Vec::new()).collect();
-    let mut outages: Vec<Vec<f64>> = vec![Vec::new(); sides.len()];
-    let mut stalls = [StallWatch::start(), StallWatch::syncing(tempfile::tempfile()?)];
-    for round in 1..=rounds {
-        for ((servers, trials), outages) in sides.iter_mut().zip(&mut trials).zip(&mut outages) {
-            let is_etcd = servers.name().starts_with(Program::Etcd.name());
-            if is_etcd && trials.len() >= round * etcd_count / rounds {
-                continue;
-            }
-            let (trial, outage) = Trial::run_sampled(&plan.client, servers.as_mut(), fault)?;
-            if fault == Fault::LeaderKill
-                && !is_etcd
-                && let Some(explanation) = trial.explain_slow_call(&mut stalls)
-            {
-                println!("  trial {round}, {}: {explanation}", servers.name());
-            }
-            trials.push(trial);
-            outages.push(outage);
-        }
-        if round % TRIALS_PER_LINE == 0 {
-            println!("  {round} of {rounds} trials");
-        }
-    }
+    let tuned = plan.etcd_version.iter().map(|_| Ok(Box::new(Etcd::start_tuned()?) as _));
     let mut rows = Vec::new();
-    for ((servers, trials), outages) in sides.iter().zip(&trials).zip(&outages) {
-        rows.extend(summarise(servers.name(), trials));
-        rows.push(distribution(format!("{}: time without a write", servers.name()), outages));
-    }
-    // A failover fails no call while the gateway keeps running. The first side always has a
-    // separate gateway.
-    if fault != Fault::GatewayKill {
-        ensure_no_call_failed(sides[0].name(), &trials[0])?;
+    for (number, servers) in plan.all_sides().chain(tuned).enumerate() {
+        // The first side has a separate gateway, which hides a failover.
+        rows.extend(repeat(plan, servers?.as_mut(), fault, counts, number == 0)?);
     }
     Ok(rows)
+}
+
+/// Runs the trials of one system. `counts` has their number for kvstore, and that for etcd.
+fn repeat(
+    plan: &Plan,
+    servers: &mut dyn Servers,
+    fault: Fault,
+    counts: [usize; 2],
+    hides_failovers: bool,
+) -> Result<Vec<Row>> {
+    let name = servers.name();
+    let is_etcd = name.starts_with(Program::Etcd.name());
+    let count = plan.size(counts, [2, 1])[usize::from(is_etcd)];
+    let mut stalls = [StallWatch::start(), StallWatch::syncing(tempfile::tempfile()?)];
+    let (mut trials, mut outages) = (Vec::new(), Vec::new());
+    for round in 1..=count {
+        let (trial, outage) = Trial::run_sampled(&plan.client, servers, fault)?;
+        if fault == Fault::LeaderKill
+            && !is_etcd
+            && let Some(explanation) = trial.explain_slow_call(&mut stalls)
+        {
+            println!("  trial {round}, {name}: {explanation}");
+        }
+        trials.push(trial);
+        outages.push(outage);
+        if round % TRIALS_PER_LINE == 0 || round == count {
+            println!("  {name}: {round} of {count} trials");
+        }
+    }
+    if hides_failovers {
+        ensure_no_call_failed(name, &trials)?;
+    }
+    let outage = distribution(format!("{name}: time without a write"), &outages);
+    Ok(summarise(name, &trials).into_iter().chain([outage]).collect())
 }
 
 /// Returns the rows for the `trials` of the system `name`.

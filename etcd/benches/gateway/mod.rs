@@ -165,14 +165,13 @@ impl Plan {
         Ok(sides)
     }
 
-    /// Like [`start_sides`](Self::start_sides), but with `--kv-etcd` begins with members behind a
-    /// gateway.
-    fn start_all_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
-        let mut sides = self.start_sides()?;
-        if self.options.kv_etcd {
-            sides.insert(0, Box::new(BehindGateway::start()?));
-        }
-        Ok(sides)
+    /// Starts the systems of [`start_sides`](Self::start_sides) only as the iterator reaches them. With
+    /// `--kv-etcd`, it begins with members behind a gateway.
+    fn all_sides(&self) -> impl Iterator<Item = Result<Box<dyn Servers>>> {
+        let behind = self.options.kv_etcd.then_some(()).into_iter();
+        let behind = behind.map(|()| Ok(Box::new(BehindGateway::start()?) as _));
+        let etcd = self.etcd_version.iter().map(|_| Ok(Box::new(Etcd::start(Program::Etcd)?) as _));
+        behind.chain(std::iter::once_with(|| self.start_ours())).chain(etcd)
     }
 
     fn measure(&self, part: Part) -> Result<Vec<Row>> {

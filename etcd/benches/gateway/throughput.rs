@@ -61,7 +61,7 @@ impl Total {
 /// Runs every load on each system. The CPU time is that of all nodes and the gateway, without the
 /// client's.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
-    let sides = plan.start_all_sides()?;
+    let sides = plan.all_sides().collect::<Result<Vec<_>>>()?;
     for side in sides.iter() {
         fill(side.endpoints()[0])?;
     }

@@ -252,8 +252,8 @@ impl Replica {
             | R::RecordBackup
             | R::Top { .. }
             | R::Journal(_) => return self.administer(now, waiter, pending, work_bytes),
-            // The server has already handled this request when it arrived.
-            R::Gateway(_) => return Ok(()),
+            // The server has already handled these requests when they arrived.
+            R::AnnounceLeaders | R::Gateway(_) => return Ok(()),
             R::LogIn { .. } if !self.state.users().is_enabled() => {
                 return Err(AuthError::NotEnabled.into());
             }

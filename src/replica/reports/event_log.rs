@@ -180,11 +180,12 @@ impl EventLog {
                          cause=\"{cause}\"{name}"
                     );
                 }
-                RaftEvent::FalseAlarm { leader, silence } => log::info!(
-                    "node {} seemed frozen, but responded after {} ms; for the next 30 to 60 \
-                     minutes, this node waits longer for an unresponsive leader",
+                RaftEvent::FalseAlarm { leader, silence, memory } => log::info!(
+                    "node {} seemed frozen, but responded after {} ms; for the next {} s, this \
+                     node waits longer for an unresponsive leader",
                     names.label(leader.id),
-                    silence.as_millis()
+                    silence.as_millis(),
+                    memory.as_secs()
                 ),
                 // Rate-limit the log line, because a faulty peer may violate the protocol in every
                 // message.

@@ -42,6 +42,9 @@ impl<'a> Reports<'a> {
             names: self.membership.names(self.raft),
             warnings: self.warnings(now),
             revocation_file: None, // Filled in by the transport.
+            probe_wait_us: self.raft.status().probe_wait().map(|wait| {
+                wait.map(|wait| wait.as_micros() as u64).map_err(|why| why.as_str().to_owned())
+            }),
         }
     }
 

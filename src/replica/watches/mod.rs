@@ -23,7 +23,8 @@
 //!    `WatchCreated` came before it. It is the lowest progress of these watches, so it never
 //!    overtakes events. It can be below the start or the last `complete` of a particular watch:
 //!    clients keep the maximum, and resume at the revision after it. A connection with watches gets
-//!    such a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means
+//!    such a notice with id 0 every 100 ms, even if nothing has changed. One that is sent early, together
+//!    with events, postpones the next by at most 50 ms more. So a longer silence means
 //!    that the node or the network has failed. A `WatchProgress` request gets one response, which
 //!    does not wait for credit. A watch without credit keeps these notices from advancing. The
 //!    connection's idle watches then get their own progress in an empty `Events` frame after every
@@ -76,12 +77,12 @@ use kvstore_store::{History, Need, Permissions, Span, StateMachine, check_not_em
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
 use round_robin::RoundRobin;
-use subscriber::{Ending, Subscriber};
+use subscriber::{Ending, NOTICE_INTERVAL, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, at_limit};
 
-/// The interval between a connection's progress notices.
-const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval of the periodic work, by which a notice can be late.
+const TICK: Duration = Duration::from_millis(50);
 /// The units of work (see `STEP_WORK`) that one call to `deliver` spends on newly woken watches,
 /// and again on watches that are behind. Each amounts to about 2,000 small frames or 2 MiB of
 /// events.
@@ -150,6 +151,7 @@ pub(super) struct Watches {
     /// was on.
     checked_users: Option<u64>,
     next_tick: Instant,
+    next_leader_check: Instant,
     max_watches: usize,
     count: Usage,
     key_bytes: Usage,
@@ -358,16 +360,21 @@ impl Watches {
         if self.deadline(history).is_none_or(|deadline| now < deadline) {
             return;
         }
-        self.next_tick = now + NOTICE_INTERVAL;
-        if !self.is_empty() && self.leader_check.has_failed(now, raft) {
-            self.end_all(&RequestError::NoLeader);
+        self.next_tick = now + TICK;
+        if self.next_leader_check <= now && !self.is_empty() {
+            self.next_leader_check = now + NOTICE_INTERVAL;
+            if self.leader_check.has_failed(now, raft) {
+                self.end_all(&RequestError::NoLeader);
+            }
         }
         let idle = self.idle_position();
         let positions = self.subscribers.values().map(|subscriber| subscriber.progress(idle));
         self.needed = positions.fold(idle, Position::min).revision;
         for (client, subscriber) in &mut self.subscribers {
-            subscriber.tick(|revision| !history.retains(revision));
-            self.ready.insert(*client);
+            subscriber.tick(now, |revision| !history.retains(revision));
+            if subscriber.has_work() {
+                self.ready.insert(*client);
+            }
         }
     }
 
@@ -430,6 +437,10 @@ impl Watches {
                 // looking up changes, so that busy watches do not delay quiet ones.
                 if out.work < WORK && out.may_stream(client) {
                     self.serve_watch(client, id, FrameSize::Full, history, &mut out);
+                    let subscriber = self.subscribers.get_mut(&client);
+                    if subscriber.is_some_and(|it| it.hasten_notice(self.next_tick)) {
+                        self.ready.insert(client);
+                    }
                 } else {
                     self.schedule(client, |subscriber| subscriber.set_fresh(id));
                 }

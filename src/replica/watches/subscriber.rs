@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{RequestError, ResponseBody};
 
@@ -11,6 +12,8 @@ use super::output::Output;
 use super::round_robin::RoundRobin;
 use crate::replica::transport::ClientConnection;
 
+/// The interval between a connection's progress notices.
+pub(super) const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from
 /// advancing. After this many notices have been held back, the node does a *sweep*: it sends each
 /// idle watch its own progress. Otherwise a failover could make those watches resume from a
@@ -55,6 +58,8 @@ pub(super) struct Subscriber {
     runnable: RoundRobin<u64>,
     pub(super) ending: Option<Ending>,
     is_notice_due: bool,
+    /// The first tick from this time on makes a notice due.
+    notice_at: Instant,
     /// The ids of the progress requests that have no response yet.
     progress_requests: Vec<u64>,
     /// The number of consecutive notices that were held back by a watch that is behind.
@@ -182,10 +187,22 @@ impl Subscriber {
         self.progress_requests.push(request);
     }
 
-    /// Makes a progress notice due. Also schedules the watches for whose next revision `is_lost`
+    /// Makes a notice due now, so that it shares a packet with the events that were just sent. That
+    /// happens at most once before `next_tick`. Returns whether it did.
+    pub(super) fn hasten_notice(&mut self, next_tick: Instant) -> bool {
+        let is_first = self.notice_at < next_tick + NOTICE_INTERVAL;
+        if is_first {
+            (self.is_notice_due, self.notice_at) = (true, next_tick + NOTICE_INTERVAL);
+        }
+        is_first
+    }
+
+    /// Makes a progress notice due if it is time. Also schedules the watches for whose next revision `is_lost`
     /// returns `true`, so that they end even if they never get more credit.
-    pub(super) fn tick(&mut self, is_lost: impl Fn(Revision) -> bool) {
-        self.is_notice_due = true;
+    pub(super) fn tick(&mut self, now: Instant, is_lost: impl Fn(Revision) -> bool) {
+        if self.notice_at <= now {
+            (self.is_notice_due, self.notice_at) = (true, now + NOTICE_INTERVAL);
+        }
         for (_, id) in self.behind.iter().take_while(|(position, _)| is_lost(position.revision)) {
             self.fresh.remove(*id);
             self.runnable.insert(*id);

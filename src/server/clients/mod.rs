@@ -3,13 +3,14 @@
 //! [`Clients`] owns the state of each client connection and the memory limits that all clients
 //! share. `input` rations the memory for requests, and `output` that for responses. `claims` limits
 //! what a request may say about its caller, and `shares` tracks which client uses most of a limit.
-//! `sampler` counts the load for `kv_client top`.
+//! `sampler` counts the load for `kv_client top`, and `listeners` has those that await a new leader.
 //!
 //! The limits are sized for frames of up to `USUAL_FRAME_BYTES`. One frame with a larger value
 //! may exceed each of them, so that every node can take and serve the largest value.
 
 mod claims;
 mod input;
+mod listeners;
 mod output;
 mod sampler;
 mod shares;
@@ -26,13 +27,14 @@ use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_net::{ConnectionId, UntrustedOwner};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
-use kvstore_protocol::client::{Request, RequestDecodeError, Response, ResponseBody};
+use kvstore_protocol::client::{Request, RequestBody, RequestDecodeError, Response, ResponseBody};
 use kvstore_protocol::hello::{ClientHello, ConnectionResult};
 use kvstore_tls::MAX_RECORD_BYTES;
 use kvstore_wire::frame::HEADER_BYTES;
 use kvstore_wire::{MAX_CLIENT_FRAME_BYTES, USUAL_FRAME_BYTES};
 
 use self::input::{FINISHING_TIMEOUT, InputTurn};
+use self::listeners::Listeners;
 use self::sampler::Sampler;
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
@@ -75,6 +77,8 @@ struct ClientState {
     is_proxy: bool,
     /// Whether the client can decode the explanation of a denial.
     wants_explanations: bool,
+    /// Whether the client has sent a request other than `AnnounceLeaders`.
+    is_used: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer
@@ -198,6 +202,7 @@ pub(super) struct Clients {
     departed: VecDeque<(ConnectionId, String)>,
     pub(super) counts: RequestCounts,
     pub(super) sampler: Sampler,
+    pub(super) listeners: Listeners,
 }
 
 impl Clients {
@@ -206,9 +211,10 @@ impl Clients {
         Self { budget, ..Self::default() }
     }
 
-    /// Returns whether any client is waiting for the next flush, or the sampler needs a turn.
+    /// Returns whether any client is waiting for the next flush or an announcement, or the sampler
+    /// needs a turn.
     pub(super) fn has_work(&self) -> bool {
-        !self.postponed.is_empty() || self.sampler.has_work()
+        !self.postponed.is_empty() || self.listeners.has_work() || self.sampler.has_work()
     }
 
     /// Returns the name and address of a client that is connected or has recently left.
@@ -329,6 +335,12 @@ impl Clients {
         if client.is_proxy {
             connections.recognise(id, ConnectionKind::Client, Priority::Later);
         } else {
+            while !connections.limits.has_room_for(client.account)
+                && let Some(spare) = self.listeners.spare_for(client.account)
+            {
+                self.on_gone(connections, inbox, spare);
+                connections.fail(spare, CloseCause::Local("another client needs its place"));
+            }
             connections.recognise_client(id, client.account)?;
         }
         connections.note_client(id);
@@ -366,6 +378,11 @@ impl Clients {
         let (request, rejected) = match Request::decode(payload) {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
+                if request.body == RequestBody::AnnounceLeaders {
+                    self.listeners.add(client.account, id, client.is_used || client.is_proxy);
+                } else if !std::mem::replace(&mut client.is_used, true) {
+                    self.listeners.on_used(client.account, id);
+                }
                 if !client.is_proxy {
                     claims::restrict(&mut request, &client.certified, client.address);
                 }
@@ -414,6 +431,7 @@ impl Clients {
         self.untrusted.remove(&id);
         self.sampler.on_gone(id);
         let Some(client) = self.clients.remove(id) else { return };
+        self.listeners.remove(client.account, id);
         if !client.is_proxy {
             connections.limits.on_client_gone(client.account);
         }

@@ -229,9 +229,14 @@ impl ConnectionLimits {
     /// Counts a new client against `account` if the limit allows it. Returns whether the client is
     /// accepted.
     pub(super) fn accept_client(&mut self, account: Account) -> bool {
-        let is_allowed = self.clients.allows(account, 1, self.max.clients);
+        let is_allowed = self.has_room_for(account);
         self.clients.add(account, usize::from(is_allowed));
         is_allowed
+    }
+
+    /// Returns whether the limit allows another client of `account`.
+    pub(crate) fn has_room_for(&self, account: Account) -> bool {
+        self.clients.allows(account, 1, self.max.clients)
     }
 
     /// Returns how many clients are connected.

@@ -10,6 +10,7 @@ use kvstore_core::types::{NodeId, Revision};
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
 use kvstore_protocol::client::{NodeStatus, RoleName, WarningKind};
+use kvstore_raft::TimerOnly;
 use kvstore_store::OperationCounts;
 use kvstore_tls::unix_now;
 use kvstore_wire::entry::{Configuration, Member};
@@ -144,6 +145,18 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.family("counter", "elections_total", "Elections that this node started, by cause.");
     for (cause, count) in &counters.elections {
         out.sample_of("cause", cause, count);
+    }
+    let wait = node.replica.raft().status().probe_wait();
+    let help = "How long this follower waits for a frozen leader, or 0 if it sends no probes.";
+    out.gauge(
+        "probe_wait_seconds",
+        help,
+        wait.and_then(Result::ok).unwrap_or_default().as_secs_f64(),
+    );
+    let help = "1 for the reason why only this follower's election timer detects a frozen leader.";
+    out.family("gauge", "timer_only", help);
+    for reason in TimerOnly::ALL {
+        out.sample_of("reason", reason.as_str(), u8::from(wait == Some(Err(reason))));
     }
     out.gauge("commit_index", "Index of the last log entry known to be committed.", status.commit);
     out.gauge("applied_index", "Index of the last applied log entry.", status.applied);

@@ -242,10 +242,23 @@ impl Node {
         );
         self.follow_membership();
         self.greet_clients(now);
+        self.announce_leader();
         self.serve_top(now);
         self.update_viewers(now, clock);
         self.bus.flush();
         Ok(())
+    }
+
+    /// Tells some of the clients that have asked for it of a new leader.
+    fn announce_leader(&mut self) {
+        let Self { bus, replica, .. } = self;
+        let leader = replica.leader();
+        let ids = bus.clients.listeners.take_uninformed(leader.map(|_| replica.raft().term()));
+        let Some(leader) = leader else { return };
+        for id in ids {
+            let announcement = replica.response(0, ResponseBody::NewLeader(leader.id));
+            bus.stream(ClientConnection(id.to_u64()), &announcement);
+        }
     }
 
     /// Responds to the requests of `kv_client top`, and asks the gateways for their next reports.

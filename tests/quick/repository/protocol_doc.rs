@@ -148,6 +148,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
     let mismatch = Outcome::Mismatch { current: Some(bytes("blue")), truncated: false };
     let status = NodeStatus {
         revocation_file: None,
+        probe_wait_us: None,
         id: NodeId(2),
         cluster: Ok(CLUSTER),
         role: RoleName::Follower,

@@ -404,6 +404,7 @@ impl Store {
     fn status(&self) -> NodeStatus {
         NodeStatus {
             revocation_file: None,
+            probe_wait_us: None,
             id: NodeId(1),
             cluster: Ok(ClusterId(7)),
             role: RoleName::Leader,

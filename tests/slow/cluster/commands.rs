@@ -151,7 +151,7 @@ fn status_table_shows_every_node_and_marks_unreachable_ones() -> Result<()> {
     ensure!(table.status == 0 && lines.count() == 5, "{table:?}");
     ensure!(table.text().starts_with("node 1 leads\n"), "{table:?}");
     let head: Vec<&str> = table.text().lines().nth(1).unwrap_or("").split_whitespace().collect();
-    let columns = "ID ADDRESS ROLE TERM LEADER COMMIT APPLIED LAST LAG FREE VERSION";
+    let columns = "ID ADDRESS ROLE TERM LEADER COMMIT APPLIED LAST LAG FREE VERSION PROBE";
     ensure!(head == columns.split(' ').collect::<Vec<_>>(), "{head:?}");
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;

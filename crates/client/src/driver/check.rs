@@ -68,6 +68,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         RequestBody::Write(_) => invalid("a write must be started with Driver::write"),
         RequestBody::Gateway(_) => invalid("a gateway must report with Dispatcher::send_report"),
         RequestBody::Watch { .. }
+        | RequestBody::AnnounceLeaders
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }
         | RequestBody::WatchProgress => invalid("a watch must be started with Driver::watch"),

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use async_task::Task;
 use bytes::Bytes;
+use kvstore_core::time::Instant;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
     KeyRange, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation, StoreError, ttl_ms,
@@ -18,8 +19,8 @@ use crate::driver::system_random;
 
 /// How long [`AsyncClient::register`] waits for the first attempt.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
-/// How soon an outage is reported.
-const REPORT_PERIOD: Duration = Duration::from_secs(3);
+/// How often a registration looks for an outage to report.
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two attempts, so that a busy key causes no flood of writes.
@@ -127,6 +128,8 @@ struct State {
     is_healthy: bool,
     /// Whether the key had this registration's lease when it was last seen.
     is_held: bool,
+    /// When the attempt in progress began, if there is one.
+    attempt: Option<Instant>,
     /// Why the latest attempt has not got the key, unless it was not wanted.
     report: Option<Report>,
 }
@@ -205,10 +208,13 @@ impl Drop for AsyncRegistration {
 impl Keeper {
     async fn run(&self) {
         loop {
-            let mut next_attempt = self.client.now() + MIN_INTERVAL;
+            let began = self.client.now();
+            let mut next_attempt = began + MIN_INTERVAL;
             let is_healthy = lock(&self.state).is_healthy;
-            let result =
-                async { self.await_change(self.attempt(is_healthy).await?, is_healthy).await };
+            lock(&self.state).attempt = Some(began);
+            let claimed = self.attempt(is_healthy).await;
+            lock(&self.state).attempt = None;
+            let result = async { self.await_change(claimed?, is_healthy).await };
             match result.await.map_err(Error::into_cause) {
                 Ok(())
                 | Err(Error::Store(StoreError::Compacted { .. } | StoreError::LeaseExists(_))) => {}
@@ -235,13 +241,12 @@ impl Keeper {
 
     /// Reports the outages that `run` notices only when a call times out, or not at all while it watches.
     async fn report_outages(&self) {
-        for period in 0_u64.. {
+        loop {
+            let attempt_before = lock(&self.state).attempt;
             self.client.sleep_until(self.client.now() + REPORT_PERIOD).await;
-            let state = lock(&self.state);
-            let (is_held, awaits_result) =
-                (state.is_held, state.is_healthy && state.report.is_none());
-            drop(state);
-            if is_held || period == 0 && awaits_result {
+            let State { is_held, attempt, .. } = *lock(&self.state);
+            let is_stuck = attempt.is_some() && attempt == attempt_before;
+            if is_held || is_stuck && lock(&self.state).report.is_none() {
                 let is_registered = is_held && self.has_valid_lease();
                 self.report((!is_registered).then_some(Report::Failed(Error::TimedOut)), is_held);
             }

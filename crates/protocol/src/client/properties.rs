@@ -183,7 +183,7 @@ impl RequestBody {
             R::ExportAs { .. } => (Given, Now, &[Slow, Login], Admin),
             R::RecordBackup => (Any, Now, &[], Admin),
             R::Top { .. } => (Given, Now, &[], Admin),
-            R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
+            R::AnnounceLeaders | R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
             R::Journal(JournalRequest::Read) => (Given, Now, &[Unjoined], Admin),
             R::Journal(JournalRequest::ReadAs { .. }) => (Given, Now, &[Unjoined, Login], Admin),
             R::Journal(JournalRequest::ReportCaller { .. }) => (Any, Now, &[], Admin),
@@ -241,7 +241,7 @@ impl RequestBody {
             Self::Export(_) | Self::ExportAs { .. } => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
             Self::Top { .. } => matches!(response, Top(_)),
-            Self::Gateway(_) => false,
+            Self::AnnounceLeaders | Self::Gateway(_) => false,
             Self::Journal(_) => matches!(response, Journal(_)),
         }
     }

@@ -123,6 +123,9 @@ pub enum RequestBody {
         /// The number of the last report that the client has, or `None` to begin with the next.
         after: Option<u64>,
     },
+    /// Asks the receiving node for a [`NewLeader`](super::ResponseBody::NewLeader) after each election,
+    /// and gets no response. A full node first closes the connections that have sent nothing else.
+    AnnounceLeaders,
     /// Tells the receiving node about a gateway and the load of its callers. It gets no response.
     Gateway(GatewayMessage),
     /// A step of an export that began with [`ExportStep::BeginLocal`], for a user whose password the
@@ -444,6 +447,7 @@ impl RequestBody {
             | RequestBody::ExportAs { .. }
             | RequestBody::RecordBackup
             | RequestBody::Top { .. }
+            | RequestBody::AnnounceLeaders
             | RequestBody::Gateway(_)
             | RequestBody::Journal(_)
             | RequestBody::Members
@@ -516,5 +520,6 @@ layout! {
         47 => Changes { keys, from, until },
         48 => Past { keys, revision, continues },
         49 => LeaseOf { key: Key },
+        50 => AnnounceLeaders,
     }
 }

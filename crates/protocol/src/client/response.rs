@@ -1,7 +1,7 @@
 //! The responses that nodes send to clients.
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, NodeId, Revision, Term, setters};
 use kvstore_wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_wire::cluster_version::Release;
 use kvstore_wire::entry::SnapshotId;
@@ -91,6 +91,9 @@ pub enum ResponseBody {
     /// Asks a gateway for its [report of the load](super::load::LoadReport). The node sends it with
     /// id 0, and only to a gateway whose hello has set `sends_reports`.
     ReportWanted,
+    /// Names the leader of the term in the header. The node sends it with id 0, and only after
+    /// [`AnnounceLeaders`](super::RequestBody::AnnounceLeaders).
+    NewLeader(NodeId),
     /// The requested part of the responding node's journal.
     Journal(Journal),
     /// The leader's view of the members.
@@ -427,6 +430,7 @@ layout! {
         #[since(7)] 39 => Denied(explanation: Line),
         40 => Changes(page),
         41 => Past(page),
+        42 => NewLeader(id),
     }
 }
 

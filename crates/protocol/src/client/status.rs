@@ -54,6 +54,9 @@ pub struct NodeStatus {
     /// A hash of the certificates in the node's revocation file, which is 0 if there are none.
     /// `None` without TLS.
     pub revocation_file: Option<u64>,
+    /// On a follower, the microseconds for which the leader may leave a probe without a response, or
+    /// the reason why only the election timer would replace a frozen leader.
+    pub probe_wait_us: Option<Result<u64, String>>,
 }
 
 /// The state of a node's disk.
@@ -182,7 +185,7 @@ layout! {
     sized struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index,
         last_index, cluster_time, disk, quota, security, version, members, resources, names,
-        warnings: KnownItems; revocation_file
+        warnings: KnownItems; revocation_file, probe_wait_us: Option<Result<u64, Line>>
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }

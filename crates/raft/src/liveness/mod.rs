@@ -7,14 +7,16 @@
 //! | `contact.rs` | when the leader was last heard |
 //! | `timer.rs` | the election timer, which replaces any leader in the end |
 //! | `suspicion.rs` | the probes that replace a frozen leader earlier, while a caller waits |
+//! | `false_alarms.rs` | how long those probes are more patient after a mistake |
 
 mod contact;
+mod false_alarms;
 mod suspicion;
 mod timer;
 
 use self::contact::Contact;
-pub use self::suspicion::Waiting;
 use self::suspicion::{Silence, Suspicion};
+pub use self::suspicion::{TimerOnly, Waiting};
 use self::timer::ElectionTimer;
 use super::config::Config;
 use super::core::Core;
@@ -183,7 +185,7 @@ impl Liveness {
     pub(super) fn suspect(&mut self, core: &Core, now: Instant, leader: Member) -> bool {
         // Voters give up at slightly different times. Rejections from the later ones would make the
         // first candidate lose, so they delay their responses instead.
-        self.undecided_until = self.suspicion.wait_for(core, leader).map(|wait| now + wait);
+        self.undecided_until = self.suspicion.wait_for(core, leader).ok().map(|wait| now + wait);
         self.suspicion.begin(now)
     }
 

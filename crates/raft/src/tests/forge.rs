@@ -64,7 +64,11 @@ pub(super) fn message(words: &[&str]) -> Message {
         "HeartbeatResponse" => {
             Message::HeartbeatResponse(HeartbeatResponse { term, round: fields.number("round") })
         }
-        "ReadIndex" => Message::ReadIndex(ReadIndex { term, request: fields.number("request") }),
+        "ReadIndex" => Message::ReadIndex(ReadIndex {
+            term,
+            request: fields.number("request"),
+            is_only_probe: false,
+        }),
         "ReadIndexResponse" => {
             let read_index = fields.get("index").map(|_| LogIndex(fields.number("index")));
             let request = fields.number("request");

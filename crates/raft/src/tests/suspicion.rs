@@ -1,7 +1,7 @@
 //! Tests detection on demand: which silences start an early election, and which do not.
 
 use super::cluster::{Cluster, member};
-use crate::{RaftEvent, Waiting};
+use crate::{RaftEvent, TimerOnly, Waiting};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
 use kvstore_wire::raft::Message;
@@ -212,30 +212,103 @@ fn pauses_of_any_length_and_rate_cause_at_most_two_early_elections() {
     }
 }
 
+/// Lets `time` pass by pausing all nodes together, which spares the simulation of each heartbeat.
+fn skip(cluster: &mut Cluster, time: Duration) {
+    let began = cluster.now;
+    cluster.now += time;
+    for node in cluster.ids() {
+        cluster.call(node, |raft, now| raft.on_stalled(began, now));
+    }
+    cluster.elapse(millis(100));
+}
+
+/// Pauses the leader while callers wait, and returns whether that has caused an election.
+fn is_replaced_in_pause(cluster: &mut Cluster, length: u64) -> bool {
+    let (before, nodes) = (term(cluster), cluster.ids());
+    set_waiting(cluster, &nodes, REPORTED);
+    pause_leader(cluster, millis(length), millis(length + 10));
+    set_waiting(cluster, &nodes, Waiting::No);
+    term(cluster) != before
+}
+
 #[test]
-fn false_alarm_lasts_for_half_an_hour_but_a_real_freeze_does_not() {
-    let after_pause = |length| {
+fn each_false_alarm_lasts_eight_times_as_long_until_half_an_hour_is_calm() {
+    let mut cluster = measured(3);
+    for calm_minutes in [0, 29, 29, 29, 29, 29, 31] {
+        skip(&mut cluster, Duration::from_mins(calm_minutes));
+        assert!(is_replaced_in_pause(&mut cluster, 60));
+        let memory = memories(&cluster).pop().expect("there was a false alarm");
+        skip(&mut cluster, Duration::from_secs(memory));
+    }
+    assert_eq!(memories(&cluster), [5, 40, 320, 2_560, 3_600, 3_600, 5]);
+}
+
+/// Returns the seconds for which the node that never leads has remembered each false alarm.
+fn memories(cluster: &Cluster) -> Vec<u64> {
+    let memory = |(node, event): &(NodeId, RaftEvent)| match event {
+        RaftEvent::FalseAlarm { memory, .. } if *node == SECOND => Some(memory.as_secs()),
+        _ => None,
+    };
+    cluster.events.iter().filter_map(memory).collect()
+}
+
+#[test]
+fn status_names_a_false_alarm_and_a_real_freeze_is_none() {
+    for (length, wait) in [(60, Err(TimerOnly::FalseAlarm)), (300, Ok(millis(7)))] {
         let mut cluster = measured(3);
         set_waiting(&mut cluster, &[FIRST, SECOND], REPORTED);
         pause_leader(&mut cluster, millis(length), millis(length + 100));
-        set_waiting(&mut cluster, &[FIRST, SECOND], Waiting::No);
-        assert_eq!(cluster.leader(), Some(FIRST));
-        cluster
-    };
-    let wait = |cluster: &Cluster| wait_for(cluster.raft(SECOND), member(FIRST));
-    assert_eq!(wait(&after_pause(300)), Some(millis(7)));
-    let mut cluster = after_pause(60);
-    let waits = [29, 2, 31].map(|minutes| {
-        // Pausing all nodes together lets the time pass without simulating each heartbeat.
-        let began = cluster.now;
-        cluster.now += Duration::from_mins(minutes);
-        for node in cluster.ids() {
-            cluster.call(node, |raft, now| raft.on_stalled(began, now));
-        }
-        cluster.elapse(millis(11_000));
-        wait(&cluster)
+        assert_eq!(cluster.raft(SECOND).status().probe_wait(), Some(wait));
+        assert_eq!(cluster.raft(FIRST).status().probe_wait(), None);
+    }
+}
+
+#[test]
+#[ignore = "slow: `make check-all` runs it"]
+fn day_of_recurring_pauses_has_about_one_election_per_hour() {
+    let elections = [1, 10, 60].map(|minutes| {
+        let mut cluster = measured(3);
+        let pause = |_: &u64| {
+            cluster.elapse(Duration::from_mins(minutes) - millis(70));
+            is_replaced_in_pause(&mut cluster, 60)
+        };
+        (0..24 * 60 / minutes).filter(pause).count()
     });
-    assert_eq!(waits, [None, None, Some(millis(7))]);
+    assert_eq!(elections, [27, 24, 24]);
+}
+
+#[test]
+fn end_of_a_steady_stream_causes_one_probe() {
+    let stream = |cluster: &mut Cluster, gap| {
+        for _ in 0..10 {
+            cluster.propose(LEADER, "entry").expect("the leader accepts it");
+            cluster.elapse(millis(gap));
+        }
+    };
+    for (gap, probes) in [(1, 1), (5, 0)] {
+        let mut cluster = measured(3);
+        let before = (term(&cluster), cluster.raft(FIRST).core.numbers.read_request + probes);
+        stream(&mut cluster, gap);
+        cluster.elapse(millis(500));
+        assert_eq!((term(&cluster), cluster.raft(FIRST).core.numbers.read_request), before);
+    }
+    let mut cluster = measured(3);
+    stream(&mut cluster, 1);
+    cluster.stopped.insert(LEADER);
+    cluster.elapse(millis(11));
+    assert_eq!(cluster.leader(), Some(FIRST));
+}
+
+#[test]
+fn new_leader_is_measured_at_once_and_a_new_follower_relies_on_the_other() {
+    let mut cluster = measured(3);
+    cluster.transfer(LEADER, FIRST).expect("the leader is linked to its follower");
+    cluster.elapse(millis(1));
+    assert_eq!(cluster.raft(LEADER).status().probe_wait(), Some(Err(TimerOnly::Measuring)));
+    cluster.stopped.insert(FIRST);
+    set_waiting(&mut cluster, &[LEADER, SECOND], REPORTED);
+    cluster.elapse(millis(11));
+    assert_eq!(cluster.leader(), Some(LEADER));
 }
 
 #[test]
@@ -252,5 +325,5 @@ fn leader_that_rejects_a_probe_has_caused_no_false_alarm() {
 }
 
 fn wait_for(raft: &crate::Raft, leader: crate::Member) -> Option<Duration> {
-    raft.liveness.suspicion.wait_for(&raft.core, leader)
+    raft.liveness.suspicion.wait_for(&raft.core, leader).ok()
 }

@@ -16,9 +16,9 @@ const MAX_JOBS: usize = 256;
 
 /// How long the event loop waits for a log write before it continues without the result. Requests
 /// that arrive meanwhile form one batch in the next turn, which is cheaper than handling them one
-/// by one. The wait is far shorter than a heartbeat interval, so a node with a slow disk still
-/// responds on time.
-const LOG_WAIT: Duration = Duration::from_millis(5);
+/// by one. The wait is short, because it delays heartbeats and probes, and followers give their
+/// leader a multiple of the longest delay.
+const LOG_WAIT: Duration = Duration::from_millis(2);
 
 /// One worker thread for each kind of job.
 #[derive(Debug)]

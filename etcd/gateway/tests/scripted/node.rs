@@ -136,6 +136,7 @@ impl Node {
 fn status() -> NodeStatus {
     NodeStatus {
         revocation_file: None,
+        probe_wait_us: None,
         id: NodeId(1),
         cluster: Ok(ClusterId(1)),
         role: RoleName::Leader,

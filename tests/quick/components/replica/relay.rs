@@ -280,7 +280,13 @@ fn batches_of_renewals_are_relayed_although_the_link_is_busy() {
 #[test]
 fn leader_rejects_a_relayed_request_with_an_unknown_field_or_type_and_does_not_propose_it() {
     let mut world = World::bootstrapped(3);
-    let body = put(1, "key", "value");
+    let mut body = put(1, "key", "value");
+    // The unknown field must follow the last known one.
+    let RequestBody::Write(Write { operation: Operation::Put { ttl_ms, .. }, .. }) = &mut body
+    else {
+        unreachable!()
+    };
+    *ttl_ms = Some(60_000);
     let known = to_bytes(&body);
     let last = world.node(0).raft().log().last_index();
     for unknown in [[&known[..], b"new field"].concat(), vec![u8::MAX]] {

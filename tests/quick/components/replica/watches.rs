@@ -266,6 +266,8 @@ fn connection_with_full_output_gets_nothing_until_it_drains_and_delays_no_other(
     assert_eq!(world.request_progress(0), None);
     assert_eq!(world.received(WATCH).events, []);
     assert_eq!(world.received(OTHER_WATCH).revisions(), [2, 3, 4]);
+    // This notice has come with the first event of the other connection.
+    assert_eq!(world.notices(), [2]);
     world.network.full.clear();
     world.node(0).on_client_drained(CLIENT);
     world.settle();
@@ -431,6 +433,8 @@ fn watch_of_one_key_completes_a_large_revision_with_its_event_and_misses_no_late
     assert_eq!(world.received(WATCH).frames, [(1, deleted)]);
 
     let put = world.change(put_of("k00/0", ""));
+    // A notice does not apply to a later watch.
+    world.notices();
     world.open_watch(0, OTHER_WATCH, single(deleted));
     assert_eq!(world.received(OTHER_WATCH).revisions(), [deleted, put]);
 }
@@ -565,9 +569,24 @@ fn progress_does_not_overtake_the_events_of_a_watch_that_is_woken_in_a_later_tur
     world.now += Duration::from_millis(100);
     world.turn(0);
     assert!(world.node(0).reports().watch_counters().events > 0);
-    assert_eq!(world.notices(), [1, 1]);
-    world.settle();
     assert_eq!(world.received(OTHER_WATCH).revisions(), [2]);
+    assert_eq!(world.notices(), [1, 1, 2]);
+}
+
+#[test]
+fn notices_share_the_packets_of_regular_events_and_are_at_most_150_ms_apart() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.pass(10);
+    world.notices();
+    for _ in 0..10 {
+        let revision = world.change(put_of("a", ""));
+        assert_eq!(world.notices(), [revision]);
+        world.pass(99);
+        assert!(world.notices().is_empty());
+    }
+    world.pass(52);
+    assert_eq!(world.notices().len(), 1);
 }
 
 #[test]

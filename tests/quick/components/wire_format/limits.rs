@@ -86,6 +86,7 @@ fn status_without_members() -> NodeStatus {
     let index = LogIndex(1);
     NodeStatus {
         revocation_file: None,
+        probe_wait_us: None,
         id: NodeId(1),
         cluster: Err(String::new()),
         role: RoleName::Leader,

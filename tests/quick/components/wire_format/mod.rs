@@ -26,6 +26,7 @@ use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
 use kvstore_wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
 use kvstore_wire::layout::{take_displayed, to_bytes};
+use kvstore_wire::raft::Message;
 use kvstore_wire::{DecodeError, Reader, Writer};
 use proptest::collection::vec;
 use proptest::option;
@@ -204,14 +205,16 @@ impl Format for PeerMessage {
 
     fn has_longer_encodings(&self) -> bool {
         match self {
-            Self::RelayRequest(_) | Self::PeerStatus(_) => true,
+            Self::RelayRequest(_) | Self::PeerStatus(_) | Self::Raft(Message::ReadIndex(_)) => true,
             Self::RelayResponse(relayed) => relayed.response.has_longer_encodings(),
             _ => false,
         }
     }
 
     fn ends_with_optional_fields(&self) -> bool {
-        let Self::RelayRequest(relayed) = self else { return matches!(self, Self::PeerStatus(_)) };
+        let Self::RelayRequest(relayed) = self else {
+            return matches!(self, Self::PeerStatus(_) | Self::Raft(Message::ReadIndex(_)));
+        };
         relayed.request.as_ref().is_ok_and(Request::ends_with_optional_fields)
     }
 }

@@ -14,6 +14,7 @@ use kvstore_wire::DecodeError;
 use kvstore_wire::cluster_version::VersionRange;
 use kvstore_wire::entry::{Configuration, Entry, Payload};
 use kvstore_wire::layout::{Field, to_bytes};
+use kvstore_wire::raft::Message;
 use proptest::prelude::*;
 
 use super::golden::named_write;
@@ -240,6 +241,10 @@ proptest! {
     fn peer_message_with_an_unknown_field_is_rejected(message in values::message()) {
         // The leader responds to a relayed request with an error, and keeps the link.
         prop_assume!(!matches!(message, PeerMessage::RelayRequest(_)));
+        let mut message = message;
+        if let PeerMessage::Raft(Message::ReadIndex(request)) = &mut message {
+            request.is_only_probe = true;
+        }
         prop_assert_eq!(PeerMessage::decode(with_new_field(&message, &[])), Err(TRAILING));
     }
 }

@@ -258,7 +258,7 @@ fn plain_message() -> impl Strategy<Value = Message> {
             3 => Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted: mark }),
             4 => Message::Heartbeat(Heartbeat { term, commit: LogIndex(b), round: d }),
             5 => Message::HeartbeatResponse(HeartbeatResponse { term, round: d }),
-            6 => Message::ReadIndex(ReadIndex { term, request: d }),
+            6 => Message::ReadIndex(ReadIndex { term, request: d, is_only_probe: d % 2 == 0 }),
             _ => Message::TimeoutNow(TimeoutNow { term }),
         }
     })
@@ -422,7 +422,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         5 => store_request(),
         1 => inspection::request(),
         3 => one_of(users::requests()),
-        1 => Just(RequestBody::Status),
+        1 => prop_oneof![Just(RequestBody::Status), Just(RequestBody::AnnounceLeaders)],
         1 => any::<u64>().prop_map(|to| RequestBody::Transfer { to: NodeId(to) }),
         1 => Just(RequestBody::ListSessions),
         1 => Just(RequestBody::Snapshot),
@@ -628,6 +628,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
             revocation_file: Some(term),
+            probe_wait_us: Some(if term % 2 == 0 { Ok(term) } else { Err("delays".into()) }),
             id: NodeId(id),
             cluster: leader.map(|id| ClusterId(id.into())).ok_or(version.clone()),
             role,
@@ -761,6 +762,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::BackupRecorded),
         text().prop_map(ResponseBody::Denied),
         Just(ResponseBody::ReportWanted),
+        Just(ResponseBody::NewLeader(NodeId(2))),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         rejected().prop_map(ResponseBody::Error),

@@ -75,7 +75,7 @@ impl ClientStream {
         match body {
             ResponseBody::WatchCreated { .. } => self.asked.remove(id) && self.watches.insert(*id),
             ResponseBody::Events { .. } => self.watches.contains(id),
-            ResponseBody::WatchProgress { .. } if *id == 0 => true,
+            ResponseBody::WatchProgress { .. } | ResponseBody::NewLeader(_) if *id == 0 => true,
             ResponseBody::Error(_) | ResponseBody::Denied(_) => {
                 self.asked.remove(id) || self.watches.remove(id)
             }

@@ -37,6 +37,7 @@
 //! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
 //! | the dispatcher has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
+//! | a watch has lasted until its first progress notice | ask a second node to announce new leaders |
 //! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
@@ -104,6 +105,7 @@ mod calls;
 mod flow;
 mod locks;
 mod login;
+mod lookout;
 mod proxy;
 mod requests;
 mod responses;
@@ -290,6 +292,8 @@ pub struct Dispatcher {
     /// The dials, sends and closes that `pull` has not returned yet.
     link_actions: VecDeque<Action>,
     cluster_clock: ClusterClock,
+    /// The highest cluster version that any node has reported.
+    cluster_version: u32,
     /// The highest revision that any node has reported.
     revision: Revision,
     /// The index that stale reads and new watches must reflect, if nodes may serve them locally.
@@ -333,6 +337,7 @@ impl Dispatcher {
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),
             cluster_clock: ClusterClock::default(),
+            cluster_version: 0,
             revision: Revision(0),
             local_after: None,
             watched_index: LogIndex(0),
@@ -516,7 +521,9 @@ impl Dispatcher {
         if self.next_spare_at == Instant::MAX {
             self.schedule_spare(now);
         }
-        self.login.may_be_local |= server_hello.cluster_version >= LocalLogin::VERSION;
+        self.cluster_version = self.cluster_version.max(server_hello.cluster_version);
+        self.login.may_be_local = self.cluster_version >= LocalLogin::VERSION;
+        self.keep_lookout(now);
         self.cluster_clock.on_hello(now, server_hello);
         self.revision = self.revision.max(server_hello.revision);
     }
@@ -535,7 +542,8 @@ impl Dispatcher {
             }
             return;
         };
-        if self.known.nodes[index].is_up() {
+        // A full node closes one lookout for another, so those must keep backing off.
+        if self.known.nodes[index].is_up() && self.known.nodes[index].lookout_until.is_none() {
             self.spare_pause = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }

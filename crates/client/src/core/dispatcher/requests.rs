@@ -326,7 +326,9 @@ impl Dispatcher {
             return delay / 2;
         }
         if is_for_leader && leads {
-            pending.probe_at = now + delay / 2;
+            // A leader is silent while it copies and hashes a large value.
+            let handling = Duration::from_millis(pending.payload_bytes / 100_000);
+            pending.probe_at = now + delay / 2 + handling;
         }
         if pending.asked.reads_one_key() { delay } else { CALM_HEDGE_DELAY }
     }

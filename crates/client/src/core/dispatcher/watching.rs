@@ -74,6 +74,12 @@ impl Dispatcher {
             | ResponseBody::AttributedEvents { .. }
             | ResponseBody::WatchProgress { .. } => {
                 self.watched_index = self.watched_index.max(response.index);
+                if matches!(response.body, ResponseBody::WatchProgress { .. }) {
+                    self.keep_lookout(now);
+                }
+            }
+            &ResponseBody::NewLeader(leader) => {
+                return self.on_announcement(now, response.term, leader);
             }
             ResponseBody::ReportWanted => {
                 self.report_request.get_or_insert(link);

@@ -26,9 +26,9 @@ const MIN_HEDGE_DELAY: Duration = Duration::from_millis(4);
 pub const CALM_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The longest hedge delay, however slow the responses have been.
 pub const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// The latency to assume until one has been measured. It allows for a TLS handshake, and for a sync
-/// on most disks.
-const ASSUMED_LATENCY: Duration = Duration::from_millis(15);
+/// The latency to assume until one has been measured. It allows for a step of a TLS handshake, and for
+/// a sync on a solid-state disk.
+const ASSUMED_LATENCY: Duration = Duration::from_millis(6);
 /// How long the longest latency is remembered at least.
 const MEMORY: Duration = Duration::from_secs(1);
 

@@ -110,6 +110,8 @@ pub(super) struct KnownNode {
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
+    /// When to ask the node again to announce leaders, if it has been asked on this connection.
+    pub(super) lookout_until: Option<Instant>,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
     /// time.
     failed_dial: Option<(u64, Instant)>,
@@ -402,6 +404,7 @@ impl KnownNodes {
         }
         node.awaited = 0;
         node.closing = None;
+        node.lookout_until = None;
         self.check_for_replacement(now);
     }
 
@@ -597,7 +600,7 @@ impl KnownNodes {
     }
 
     /// Records a report that `leader` leads in `term`, and returns whether that is new information.
-    fn on_leader(&mut self, term: Term, leader: NodeId) -> bool {
+    pub(super) fn on_leader(&mut self, term: Term, leader: NodeId) -> bool {
         if term < self.leader_term || term == self.leader_term && self.leader.is_some() {
             return false;
         }

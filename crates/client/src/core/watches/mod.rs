@@ -10,6 +10,7 @@
 //! | the connection breaks | resume immediately |
 //! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
 //! | the node has left a call unanswered, and a new leader is elected | the same |
+//! | the node is announced to be replaced as leader, and does not respond within the hedge delay | the same |
 //! | the node ends the stream because it is cut off or removed | resume on another node |
 //! | no node creates the stream | keep trying, however long the outage lasts |
 //! | another cluster has replaced the dispatcher's cluster | fail |
@@ -88,7 +89,8 @@ struct Watch {
 #[derive(Debug, Default)]
 struct LinkStreams {
     by_request: BTreeMap<u64, WatchId>,
-    heard_at: Instant,
+    /// When the watches move to another node, unless something arrives before.
+    leaves_at: Instant,
     notices: Notices,
     /// The watches that have received only part of a revision, with the bytes that they buffer. A
     /// progress notice updates only these, since it may complete that revision. The other watches
@@ -366,7 +368,7 @@ impl Watches {
     /// Returns when the watches will move to another node if nothing more arrives on the connection
     /// of `streams`.
     fn leaves_at(&self, streams: &LinkStreams) -> Instant {
-        if self.is_node_local { Instant::MAX } else { streams.heard_at + SILENCE_LIMIT }
+        if self.is_node_local { Instant::MAX } else { streams.leaves_at }
     }
 
     /// Moves all watches away from a connection that has been silent for too long, and returns it.
@@ -374,6 +376,19 @@ impl Watches {
         let (&link, _) = self.links.iter().find(|(_, streams)| self.leaves_at(streams) <= now)?;
         self.leave(link);
         Some(link)
+    }
+
+    /// Makes the watches leave `link` unless something arrives on it by `deadline`. Returns whether it has
+    /// any.
+    pub(super) fn leave_by(&mut self, link: LinkId, deadline: Instant) -> bool {
+        let Some(streams) = self.links.get_mut(&link) else { return false };
+        streams.leaves_at = streams.leaves_at.min(deadline);
+        true
+    }
+
+    /// Returns the oldest connection that has streams, unless its node is in this process.
+    pub(super) fn first_remote_link(&self) -> Option<LinkId> {
+        self.links.first().map(|(link, _)| *link).filter(|_| !self.is_node_local)
     }
 
     /// Moves all watches on `link` to another node.
@@ -395,7 +410,7 @@ impl Watches {
         oldest: Revision,
     ) {
         self.calling.remove(&id);
-        let empty = LinkStreams { heard_at: now, ..LinkStreams::default() };
+        let empty = LinkStreams { leaves_at: now + SILENCE_LIMIT, ..LinkStreams::default() };
         let streams = self.links.entry(stream.link).or_insert(empty);
         streams.by_request.insert(stream.request, id);
         let notices_before = streams.notices.count;
@@ -433,7 +448,7 @@ impl Watches {
     /// long.
     pub(super) fn on_heard(&mut self, now: Instant, link: LinkId) {
         if let Some(streams) = self.links.get_mut(&link) {
-            streams.heard_at = now;
+            streams.leaves_at = now + SILENCE_LIMIT;
         }
     }
 

@@ -43,6 +43,29 @@ fn pipe_is_accepted_at_the_limit_on_clients() {
 }
 
 #[test]
+fn full_node_closes_a_connection_that_only_awaits_new_leaders() {
+    let mut world = World::bootstrapped(1);
+    let [(mut spare, name), (mut used, _)] = [(); LIMITS.clients].map(|()| world.connected(1));
+    let listen = Request { body: RequestBody::AnnounceLeaders, ..request(1) };
+    for client in [&mut spare, &mut used] {
+        client.send(FrameKind::Request, |out| listen.encode(out));
+    }
+    used.send_get(2);
+    world.settle();
+    world.inbound(1);
+    let mut clients = [(); 2].map(|()| world.client(1));
+    for client in &mut clients {
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
+        world.settle();
+    }
+    let events = world.inbound(1);
+    assert!(
+        matches!(events[..], [Inbound::ClientGone(gone), Inbound::ClientHello(..)] if gone == name)
+    );
+    assert_eq!(clients[1].rejection(), RejectReason::Busy);
+}
+
+#[test]
 fn pipe_does_not_wait_for_clients_that_make_the_input_scarce() {
     let (mut world, mut clients) = small_node(2);
     for chunk in large_frame(3 << 20).as_slice()[..2_900_000].chunks(50_000) {

@@ -187,7 +187,7 @@ fn message(raft: &Raft, source: &mut Source<'_>) -> Message {
         }
         7 => Message::Heartbeat(Heartbeat { term, commit: index, round: number }),
         8 => Message::HeartbeatResponse(HeartbeatResponse { term, round: number }),
-        9 => Message::ReadIndex(ReadIndex { term, request: number }),
+        9 => Message::ReadIndex(ReadIndex { term, request: number, is_only_probe: false }),
         10 => {
             let read_index = flag.then_some(index);
             Message::ReadIndexResponse(ReadIndexResponse { term, request: number, read_index })

@@ -7,7 +7,7 @@ use super::*;
 fn connected_to(node: usize, dial_ms: u64, election_timeout_ms: u32) -> Script {
     let mut script = Script { election_timeout_ms, ..Script::new(&[node]) };
     script.put();
-    assert!(script.pull().ends_with("wait 30"), "nothing has been measured yet");
+    assert!(script.pull().ends_with("wait 12"), "nothing has been measured yet");
     script.advance(dial_ms);
     script.server_hello(node);
     script
@@ -46,7 +46,7 @@ fn with_probe() -> Script {
 fn probe_reports_a_frozen_leader_long_before_the_put_is_repeated() {
     let mut script = with_probe();
     script.advance(2);
-    assert_eq!(script.pull(), "dial b, dial c, wait 34");
+    assert_eq!(script.pull(), "dial b, dial c, wait 16");
     script.server_hello(B);
     script.pull();
     let probe = script.sent[B].clone().expect("the follower got a request");
@@ -67,20 +67,20 @@ fn read_of_one_key_is_hedged_by_the_same_rule() {
     script.get(false);
     script.pull();
     script.server_hello(A);
-    assert_eq!(script.pull(), "ask a, wait 30");
+    assert_eq!(script.pull(), "ask a, wait 12");
     script.respond(A, 10, ResponseBody::Value(None));
     script.done();
     script.get(false);
     assert_eq!(script.pull(), "ask a, wait 4");
     script.advance(4);
-    assert_eq!(script.pull(), "dial b, dial c, wait 34");
+    assert_eq!(script.pull(), "dial b, dial c, wait 16");
 }
 
 #[test]
 fn new_client_hedges_its_dial_of_a_frozen_leader() {
     let mut script = connected_to(B, 0, 150);
-    assert_eq!(script.pull(), "dial a, wait 30");
-    script.advance(30);
+    assert_eq!(script.pull(), "dial a, wait 12");
+    script.advance(12);
     assert!(script.pull().contains("put b seq 1 ack 1 silent 1@5"));
 }
 
@@ -91,7 +91,7 @@ fn probe_waits_for_at_least_a_round_trip() {
 
 #[test]
 fn probe_waits_for_the_longest_recent_latency() {
-    assert_eq!(delay_after(150, &[]), 15);
+    assert_eq!(delay_after(150, &[]), 6);
     assert_eq!(delay_after(150, &[1]), 2);
     assert_eq!(delay_after(150, &[1, 18, 1, 1]), 18);
     assert_eq!(delay_after(150, &[[18].as_slice(), &[2; 1_100]].concat()), 2);

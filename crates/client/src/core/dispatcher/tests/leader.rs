@@ -8,7 +8,7 @@ use super::*;
 fn first_write_learns_the_members_and_goes_to_the_leader() {
     let mut script = Script::new(&[B]);
     script.put();
-    assert_eq!(script.pull(), "dial b, wait 30");
+    assert_eq!(script.pull(), "dial b, wait 12");
     script.server_hello(B);
     assert_eq!(script.pull(), "dial a, wait 100");
     script.server_hello(A);
@@ -177,10 +177,10 @@ fn followers_without_a_leader_are_retried_after_a_pause() {
 fn broken_connection_triggers_fan_out_and_redial() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
-    assert_eq!(script.pull(), "dial b, dial c, dial a, wait 30");
+    assert_eq!(script.pull(), "dial b, dial c, dial a, wait 12");
     script.lost(A);
     script.server_hello(B);
-    assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, wait 30");
+    assert_eq!(script.pull(), "put b seq 1 ack 1 silent 1@5, wait 12");
     script.written(B, 11, false);
     assert_eq!(script.done().node, NodeId(2));
     script.put();
@@ -191,9 +191,9 @@ fn broken_connection_triggers_fan_out_and_redial() {
 fn leader_that_closed_the_connection_is_retried_in_the_same_round() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
-    assert_eq!(script.pull(), "dial b, dial c, dial a, wait 30");
+    assert_eq!(script.pull(), "dial b, dial c, dial a, wait 12");
     script.server_hello(A);
-    assert_eq!(script.pull(), "put a seq 1 ack 1, wait 30");
+    assert_eq!(script.pull(), "put a seq 1 ack 1, wait 12");
     script.lost(A);
     assert!(!script.pull().contains("dial a"), "a is redialled only once per round");
 }
@@ -291,9 +291,9 @@ fn partly_written_attempt_triggers_fan_out() {
     script.not_sent(A);
     assert_eq!(script.pull(), "dial b, dial c, wait 100");
     script.lost(A);
-    assert_eq!(script.pull(), "dial a, wait 30");
+    assert_eq!(script.pull(), "dial a, wait 12");
     script.server_hello(C);
-    assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 30");
+    assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 12");
 }
 
 /// Returns a dispatcher with a pending put, in which dialling the address of leader `a` reached

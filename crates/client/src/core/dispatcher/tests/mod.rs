@@ -19,6 +19,7 @@ mod idle;
 mod leader;
 mod locks;
 mod login;
+mod lookout;
 mod many_calls;
 mod nodes;
 mod outcomes;
@@ -39,6 +40,7 @@ struct Script {
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
+    cluster_version: u32,
     election_timeout_ms: u32,
     /// The id of the latest connection to each node. `sent` holds the latest request sent to each
     /// node.
@@ -64,6 +66,7 @@ impl Script {
             term: 5,
             cluster: Some(1),
             cluster_time: 1_000_000,
+            cluster_version: 1,
             // With a raised timeout, the hedge delay is 100 ms however quick a script is.
             election_timeout_ms: 1_000,
             links: [LinkId(0); 3],
@@ -76,7 +79,7 @@ impl Script {
     fn with_put_at_leader() -> Self {
         let mut script = Self::new(&[A, B, C]);
         script.put();
-        assert_eq!(script.pull(), "dial a, wait 30");
+        assert_eq!(script.pull(), "dial a, wait 12");
         script.server_hello(A);
         assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
         script
@@ -219,7 +222,7 @@ impl Script {
             term: Term(self.term),
             leader: self.leader.map(NodeId),
             members: self.members.iter().copied().map(member).collect(),
-            cluster_version: 1,
+            cluster_version: self.cluster_version,
             protocol_version: PROTOCOL_VERSION,
             election_timeout_ms: self.election_timeout_ms,
         };

@@ -16,7 +16,7 @@ fn failure(address: &str, cause: &str) -> ConnectFailure {
 fn read_goes_to_the_first_endpoint_even_if_it_is_a_follower() {
     let mut script = Script::new(&[C, A]);
     script.get(false);
-    assert_eq!(script.pull(), "dial c, wait 30");
+    assert_eq!(script.pull(), "dial c, wait 12");
     script.server_hello(C);
     assert_eq!(script.pull(), "ask c, wait 100");
     script.respond(C, 10, ResponseBody::Value(None));
@@ -39,11 +39,11 @@ fn read_from_an_unresponsive_node_fans_out_and_times_out() {
 fn authentication_error_is_reported_once_no_other_node_is_left() {
     let mut script = Script::new(&[A, B, C]);
     script.put();
-    assert_eq!(script.pull(), "dial a, wait 30");
+    assert_eq!(script.pull(), "dial a, wait 12");
     script.unauthenticated(A);
-    assert_eq!(script.pull(), "dial b, wait 30");
+    assert_eq!(script.pull(), "dial b, wait 12");
     script.advance(100);
-    assert_eq!(script.pull(), "dial c, wait 130", "b is unresponsive");
+    assert_eq!(script.pull(), "dial c, wait 112", "b is unresponsive");
     script.lost(C);
     assert_eq!(
         script.pull(),
@@ -195,7 +195,7 @@ fn slow_dial_keeps_the_previous_dial_error() {
     script.lost(A);
     script.pull();
     script.advance(4_850);
-    assert_eq!(script.pull(), "dial a, wait 4880");
+    assert_eq!(script.pull(), "dial a, wait 4862");
     script.advance(150);
     assert_eq!(script.pull(), "failed");
     assert_eq!(
@@ -212,7 +212,7 @@ fn stale_read_never_leaves_the_given_endpoints() {
     script.server_hello(C);
     script.pull();
     script.lost(C);
-    assert_eq!(script.pull(), "dial c, wait 30");
+    assert_eq!(script.pull(), "dial c, wait 12");
     script.lost(C);
     let words = script.pull();
     assert!(words.starts_with("wait ") && words != "wait 5000", "a pause, then c again: {words}");
@@ -222,9 +222,9 @@ fn stale_read_never_leaves_the_given_endpoints() {
 fn endpoint_that_ignores_dials_delays_only_the_first_request() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
-    assert_eq!(script.pull(), "dial a, wait 30");
+    assert_eq!(script.pull(), "dial a, wait 12");
     script.advance(100);
-    assert_eq!(script.pull(), "dial b, wait 130");
+    assert_eq!(script.pull(), "dial b, wait 112");
     script.server_hello(B);
     script.pull();
     script.respond(B, 10, ResponseBody::Value(None));
@@ -265,7 +265,7 @@ fn stalled_connection_is_closed_and_redialled() {
     script.advance(250);
     assert_eq!(script.pull(), "wait 2000", "slow progress postpones the timeout");
     script.advance(750);
-    assert_eq!(script.pull(), "close a, dial a, wait 2030");
+    assert_eq!(script.pull(), "close a, dial a, wait 2012");
 }
 
 #[test]
@@ -348,7 +348,7 @@ fn with_put_at_an_empty_node() -> Script {
 fn connection_without_a_cluster_is_closed_after_one_response() {
     let mut error = with_put_at_an_empty_node();
     error.rejected(A, RequestError::NoCluster("not invited".into()));
-    assert_eq!(error.pull(), "close a, dial b, wait 30");
+    assert_eq!(error.pull(), "close a, dial b, wait 12");
     let mut bootstrapped_meanwhile = with_put_at_an_empty_node();
     bootstrapped_meanwhile.written(A, 11, false);
     assert_eq!(bootstrapped_meanwhile.pull(), "close a, done");
@@ -409,7 +409,7 @@ fn events_from_an_old_connection_are_ignored() {
         Response { id, revision: Revision(99), index: LogIndex(50), term: Term(3), body },
     );
     script.dispatcher.on_lost(script.now, old, "again");
-    assert!(script.pull().starts_with("wait 30"), "the new dial is unaffected");
+    assert!(script.pull().starts_with("wait 12"), "the new dial is unaffected");
 }
 
 #[test]

@@ -1,0 +1,62 @@
+//! Lets a client that only listens learn of a failover.
+//!
+//! A frozen node closes no connection, and a watch waits for no response. So while it has watches, a
+//! dispatcher keeps a *lookout*: an idle connection to a second node, which announces each new leader.
+//! The old leader then keeps its watches only if it responds within the hedge delay.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{NodeId, Term};
+use kvstore_protocol::client::RequestBody;
+
+use super::{Dispatcher, SPARE_PAUSE_MIN};
+
+/// The first cluster version in which every member announces leaders.
+const VERSION: u32 = 7;
+/// How often the request is repeated. That keeps the connection open, and reveals a rebooted machine.
+const REPETITION: Duration = Duration::from_mins(1);
+
+impl Dispatcher {
+    /// Looks after the lookout, if there are watches. Call this after each progress notice and dial.
+    pub(super) fn keep_lookout(&mut self, now: Instant) {
+        let link = self.watches.first_remote_link().filter(|_| self.cluster_version >= VERSION);
+        let Some(index) = link.and_then(|link| self.known.by_link(link)) else { return };
+        let watched = self.known.nodes[index].id;
+        let others = self.known.nodes.iter_mut();
+        let usable = others.filter(|it| it.id != watched && it.is_up() && !it.is_demoted(now));
+        if let Some(node) = usable.max_by_key(|node| node.lookout_until) {
+            if let Some(link) = node.link.id()
+                && node.lookout_until.is_none_or(|until| until <= now)
+            {
+                node.lookout_until = Some(now + REPETITION);
+                self.send_untracked(link, RequestBody::AnnounceLeaders);
+            }
+            return;
+        }
+        // The first spare connection is not delayed, because the watch has already lasted for a while.
+        let is_due = self.next_spare_at <= now || self.spare_pause <= SPARE_PAUSE_MIN * 2;
+        if is_due
+            && !self.known.is_dialling()
+            && let Some(other) = self.known.unconnected(now)
+        {
+            self.schedule_spare(now);
+            self.dial(other, now);
+        }
+    }
+
+    /// Handles an announcement that `leader` leads in `term`.
+    pub(super) fn on_announcement(&mut self, now: Instant, term: Term, leader: NodeId) {
+        let replaced = self.leader();
+        if !self.known.on_leader(term, leader) {
+            return;
+        }
+        self.on_new_leader();
+        let is_suspect = |id| id != Some(leader) && replaced.is_none_or(|it| id == Some(it));
+        let suspects = self.known.nodes.iter().filter(|node| is_suspect(node.id));
+        let deadline = now + self.known.hedge_delay(self.reads);
+        for link in Vec::from_iter(suspects.filter_map(|node| node.link.id())) {
+            if self.watches.leave_by(link, deadline) {
+                self.send_untracked(link, RequestBody::WatchProgress);
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests the idle connection over which a client that only watches learns of a new leader.
+
+use kvstore_protocol::client::KeyRange;
+
+use super::*;
+
+impl Script {
+    /// Returns a dispatcher whose only work is a watch on the leader, node `a`.
+    fn watching(cluster_version: u32) -> (Self, WatchId) {
+        let mut script = Self { cluster_version, election_timeout_ms: 150, ..Self::new(&[A]) };
+        let watch = script.dispatcher.watch(KeyRange::prefix("k"), WatchOptions::default(), None);
+        script.pull();
+        script.server_hello(A);
+        script.pull();
+        script.respond(A, 10, ResponseBody::WatchCreated { oldest: Revision(1) });
+        (script, watch)
+    }
+
+    fn push(&mut self, node: usize, body: ResponseBody) -> String {
+        let response =
+            Response { id: 0, revision: Revision(10), index: LogIndex(50), term: Term(6), body };
+        self.dispatcher.on_response(self.now, self.links[node], response);
+        self.pull()
+    }
+
+    /// Delivers the next progress notice of node `a`, and returns the actions that follow.
+    fn notice(&mut self) -> String {
+        self.advance(100);
+        self.push(A, ResponseBody::WatchProgress { complete: Revision(10) })
+    }
+}
+
+#[test]
+fn watch_leaves_its_node_after_an_announcement_only_if_that_node_is_silent() {
+    for is_silent in [true, false] {
+        let (mut script, watch) = Script::watching(7);
+        assert_eq!(script.notice(), "dial b, wait 400");
+        script.server_hello(B);
+        assert_eq!(script.pull(), "ask b, wait 400");
+        assert_eq!(script.sent[B].as_ref().unwrap().body, RequestBody::AnnounceLeaders);
+        assert_eq!(script.notice(), "wait 500");
+        assert_eq!(script.push(B, ResponseBody::NewLeader(id(B))), "ask a, wait 204");
+        if !is_silent {
+            script.respond(A, 10, ResponseBody::WatchProgress { complete: Revision(10) });
+        }
+        script.advance(4);
+        script.pull();
+        assert_eq!(script.dispatcher.watches.status(watch).is_connected, !is_silent);
+    }
+}
+
+#[test]
+fn lookout_that_full_nodes_keep_closing_is_redialled_ever_more_rarely() {
+    let (mut script, _) = Script::watching(7);
+    let mut dials = 0;
+    for _ in 0..600 {
+        if script.notice().contains("dial b") {
+            dials += 1;
+            script.server_hello(B);
+            script.pull();
+            script.lost(B);
+        }
+    }
+    assert!((5..=7).contains(&dials), "{dials} dials in a minute");
+}
+
+#[test]
+fn cluster_whose_nodes_could_not_close_a_lookout_gets_none() {
+    assert_eq!(Script::watching(6).0.notice(), "wait 400");
+}
