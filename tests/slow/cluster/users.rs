@@ -439,8 +439,9 @@ fn common_name_is_no_user_without_client_cert_auth() -> Result<()> {
 fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result<()> {
     let (cluster, files) = closed_with_tls(true)?;
     let kv = |holder, words: &str| kv_as(&cluster, files.path(), holder, words);
-    let put = kv("root", "--json put secret 1234 --ttl 1h")?.json();
-    let lease = put["lease"].as_str().context("no lease")?;
+    kv("root", "put secret 1234 --ttl 1h")?;
+    let pair = kv("root", "--json get secret")?.json();
+    let lease = pair["lease"].as_str().context("no lease")?;
     let named = "--client-id job --seq 1 cas secret 0 1";
     let first = kv("root", named)?;
     ensure!(first.status == 1 && first.text().contains("1234"), "{first:?}");
