@@ -1,7 +1,7 @@
 //! Remembers the leaders that were presumed dead too early.
 //!
 //! One pause of a machine is an ordinary event, and is soon forgotten. Each further one is remembered
-//! [`GROWTH`] times as long, so that recurring pauses end up causing one election per hour.
+//! [`GROWTH`] times as long, so that recurring pauses end up causing at most one election per hour.
 
 use kvstore_core::time::{Duration, Instant};
 

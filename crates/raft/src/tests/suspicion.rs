@@ -264,17 +264,19 @@ fn status_names_a_false_alarm_and_a_real_freeze_is_none() {
 }
 
 #[test]
-#[ignore = "slow: `make check-all` runs it"]
-fn day_of_recurring_pauses_has_about_one_election_per_hour() {
+fn day_of_recurring_pauses_has_few_elections() {
     let elections = [1, 10, 60].map(|minutes| {
         let mut cluster = measured(3);
         let pause = |_: &u64| {
-            cluster.elapse(Duration::from_mins(minutes) - millis(70));
+            // A late heartbeat is forgotten only as further ones arrive.
+            for _ in 0..3 {
+                skip(&mut cluster, Duration::from_secs(20 * minutes) - millis(100));
+            }
             is_replaced_in_pause(&mut cluster, 60)
         };
         (0..24 * 60 / minutes).filter(pause).count()
     });
-    assert_eq!(elections, [27, 24, 24]);
+    assert_eq!(elections, [3, 4, 24]);
 }
 
 #[test]
