@@ -219,7 +219,7 @@ class _Client(Closable):
 
         The key is put back whenever it is missing, and is deleted about `ttl` after a crash. It
         replaces only an older registration. The call waits at most a second, and neither an outage
-        nor a refusal makes it raise: they are logged, and shown as the result's `error`.
+        nor a rejection makes it raise: they are logged, and shown as the result's `error`.
         """
         return self._native.register(key, value, ttl)
 

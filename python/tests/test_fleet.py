@@ -31,9 +31,9 @@ def test_ttl(client: Client) -> None:
         with pytest.raises(kvstore.Error, match="both a lease and a TTL"):
             client.put("d", "1", ttl=60, lease=lease.id)
         client.put("d", "1", lease=lease.id)
-        with pytest.raises(kvstore.Error) as refusal:
+        with pytest.raises(kvstore.Error) as raised:
             client.set_ttl("d", 60)
-    assert refusal.value.code == "key_has_lease"
+    assert raised.value.code == "key_has_lease"
 
 
 def test_registration_needs_no_reference(client: Client, caplog: pytest.LogCaptureFixture) -> None:

@@ -46,7 +46,7 @@ impl Listeners {
         own.or(self.spare.first()).map(|(_, id)| *id)
     }
 
-    /// Returns the next connections to tell of the leader of `term`, which is `None` without a leader.
+    /// Returns the next connections that must be sent the leader of `term`. Pass `None` without a leader.
     pub(in crate::server) fn take_uninformed(&mut self, term: Option<Term>) -> Vec<ConnectionId> {
         match term {
             None if self.uninformed.is_empty() => {}

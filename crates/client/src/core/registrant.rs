@@ -23,7 +23,7 @@ pub struct Registrant {
     first_lease: LeaseId,
 }
 
-/// Who has the key after a [`claim`](Registrant::claim).
+/// The owner of the key after a [`claim`](Registrant::claim).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
     /// This registration has it.

@@ -31,7 +31,7 @@ fn ttl_of_a_locks_key_cannot_be_changed() -> TestResult {
     let cluster = TestCluster::start(1);
     let client = cluster.client();
     let lock = client.try_lock("job", LONG)?.expect("the lock is free");
-    let refusal = Error::Store(StoreError::KeyHasLease(lock.lease()));
-    assert_eq!(client.set_ttl(lock.key(), None), Err(refusal));
+    let error = Error::Store(StoreError::KeyHasLease(lock.lease()));
+    assert_eq!(client.set_ttl(lock.key(), None), Err(error));
     Ok(lock.release()?)
 }

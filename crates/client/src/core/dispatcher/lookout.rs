@@ -32,7 +32,8 @@ impl Dispatcher {
             }
             return;
         }
-        // The first spare connection is not delayed, because the watch has already lasted for a while.
+        // The pause has doubled only once until the first dial. That dial skips its pause, because a
+        // watch that has had a notice is likely to last.
         let is_due = self.next_spare_at <= now || self.spare_pause <= SPARE_PAUSE_MIN * 2;
         if is_due
             && !self.known.is_dialling()

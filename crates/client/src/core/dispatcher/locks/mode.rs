@@ -7,7 +7,7 @@ use bytes::Bytes;
 /// The start of the value with which a contender shows a mode other than the exclusive one.
 const MARKER: &str = "kvstore-lock:";
 
-/// With whom the holder of a lock shares it. See [`AsyncClient::lock_with`](crate::AsyncClient::lock_with).
+/// The rule for how many callers hold a lock. See [`AsyncClient::lock_with`](crate::AsyncClient::lock_with).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockMode {

@@ -1,7 +1,7 @@
 //! Finds out whether a contender for a slot or a shared lock may enter.
 //!
 //! It may enter once all older contenders have its mode, and are fewer than that mode allows. No older
-//! key can be created, so that stays true. Of any N + 1 holders, the newest would therefore have seen
+//! key can be created, so that stays true. The newest of N + 1 holders would therefore have seen
 //! N older ones, whichever nodes have served them.
 //!
 //! A contender reads the queue backwards, and only until it has found enough to wait for. So a release
