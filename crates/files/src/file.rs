@@ -6,6 +6,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
+use rustix::fs::{FallocateFlags, fallocate};
+
 /// An open file, real or simulated. Several threads may use it.
 pub trait DiskFile: Debug + Send + Sync {
     /// Returns the size of the file in bytes.
@@ -21,6 +23,12 @@ pub trait DiskFile: Debug + Send + Sync {
 
     /// Makes all earlier writes to the file durable.
     fn sync(&self) -> io::Result<()>;
+
+    /// Extends an empty file to `bytes` zeroes, and reserves their space without writing them. Not every
+    /// file system can do that.
+    fn allocate(&self, _bytes: u64) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
 
     /// Returns this file's id, which a rename does not change.
     fn id(&self) -> io::Result<FileId> {
@@ -93,6 +101,10 @@ impl DiskFile for File {
     fn sync(&self) -> io::Result<()> {
         // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
         self.sync_data()
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        Ok(fallocate(self, FallocateFlags::empty(), 0, bytes)?)
     }
 
     fn id(&self) -> io::Result<FileId> {

@@ -62,9 +62,8 @@ pub struct FinishedJob(pub(super) WriteResult<JobOutcome>);
 pub(super) enum JobWork {
     /// Makes one log record durable.
     Log(LogWrite),
-    /// Creates a spare (a preallocated file for a future log segment), syncing after every
-    /// `part_bytes`.
-    MakeSpare { part_bytes: u64 },
+    /// Creates a spare (a preallocated file for a future log segment).
+    MakeSpare(spares::Method),
     /// Removes obsolete files, or renames old log segments for reuse.
     Clear(Vec<Obsolete>),
     /// Writes the next part of a snapshot file if the disk has at least `needed_bytes` free.
@@ -135,7 +134,7 @@ impl Job {
             | JobWork::CopyFiles
             | JobWork::Decode(..)
             | JobWork::Reread(_) => JobKind::Snapshots,
-            JobWork::MakeSpare { .. }
+            JobWork::MakeSpare(_)
             | JobWork::Clear(_)
             | JobWork::Unlink(..)
             | JobWork::SaveJournal(_) => JobKind::Files,
@@ -155,7 +154,7 @@ impl Job {
         let options = self.options;
         match self.work {
             JobWork::Log(write) => return write.run(disk, options).map(JobOutcome::Logged),
-            JobWork::MakeSpare { part_bytes } => return spares::make(disk, options, part_bytes),
+            JobWork::MakeSpare(method) => return spares::make(disk, options, method),
             JobWork::Clear(obsolete) => {
                 return wal::clear(disk, options, obsolete).map(JobOutcome::Spares);
             }

@@ -513,8 +513,8 @@ impl Storage {
     pub fn prepare_segment(&mut self) {
         if self.wal.wants_spare() {
             self.wal.spares().expect_one();
-            let part_bytes = self.wal.spares().part_bytes();
-            self.begin(JobWork::MakeSpare { part_bytes });
+            let method = self.wal.spares().method();
+            self.begin(JobWork::MakeSpare(method));
         }
     }
 

@@ -22,6 +22,9 @@ const PART_BYTES: u64 = 256 << 10;
 /// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB
 /// file takes four syncs.
 const MAX_HURRY: u32 = 4;
+/// Records of this average size need no spare whose zeroes are written. That would double the bytes on
+/// their way to the disk, and save each sync only a change of the file's metadata.
+const LARGE_RECORD_BYTES: u64 = 256 << 10;
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// Returns the name that the file of `segment` gets when it is kept for reuse as a future segment.
@@ -38,6 +41,15 @@ fn recycled_segment(name: &str) -> Option<u64> {
     name.strip_circumfix("spare-", ".wal")?.parse().ok()
 }
 
+/// How to make a spare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Method {
+    /// Whether it is enough to reserve the space.
+    only_allocates: bool,
+    /// How many zeroes to write between two syncs otherwise.
+    part_bytes: u64,
+}
+
 /// Tracks a data directory's spares: the preallocated files that will become log segments.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
@@ -48,6 +60,8 @@ pub(super) struct Spares {
     /// increases when a preallocated file is not ready in time, so that the next one needs fewer
     /// syncs and is ready sooner.
     hurry: u32,
+    /// The average size of the records in the last full segment.
+    record_bytes: u64,
 }
 
 impl Spares {
@@ -73,9 +87,10 @@ impl Spares {
         self.coming += 1;
     }
 
-    /// Returns how many bytes to write between syncs when preallocating the next segment file.
-    pub(super) fn part_bytes(&self) -> u64 {
-        PART_BYTES << self.hurry
+    /// Returns how to preallocate the next segment file.
+    pub(super) fn method(&self) -> Method {
+        let only_allocates = self.record_bytes >= LARGE_RECORD_BYTES;
+        Method { only_allocates, part_bytes: PART_BYTES << self.hurry }
     }
 
     /// Records that a job that was to prepare `expected` spare segment files has produced the files
@@ -92,8 +107,9 @@ impl Spares {
 
     /// Adjusts the preallocation speed when the log moves to a new segment. If no preallocated file
     /// is ready, the next one is written with fewer syncs; otherwise the number of syncs moves back
-    /// towards the default.
-    pub(super) fn on_roll(&mut self) {
+    /// towards the default. `record_bytes` is the average size of the latest records.
+    pub(super) fn on_roll(&mut self, record_bytes: u64) {
+        self.record_bytes = record_bytes;
         let is_late = self.ready.is_empty();
         self.hurry =
             if is_late { MAX_HURRY.min(self.hurry + 2) } else { self.hurry.saturating_sub(1) };
@@ -110,16 +126,15 @@ impl Spares {
     }
 }
 
-/// Preallocates a zero-filled segment file, unless the disk is full. The whole
-/// file is written and synced, so that later syncs do not have to allocate blocks or update
-/// its size.
+/// Preallocates a zero-filled segment file, unless the disk is full. The whole file is usually written
+/// and synced, so that later syncs do not have to allocate blocks or update its size.
 pub(super) fn make(
     disk: &mut dyn Disk,
     options: StorageOptions,
-    part_bytes: u64,
+    method: Method,
 ) -> WriteResult<JobOutcome> {
     let mut fitted_bytes = 0;
-    match fill(disk, options, part_bytes, &mut fitted_bytes) {
+    match fill(disk, options, method, &mut fitted_bytes) {
         Ok(()) => {
             rename(disk, options, UNFINISHED_SPARE, SPARE)?;
             Ok(JobOutcome::Spares(vec![SPARE.to_owned()]))
@@ -137,10 +152,14 @@ pub(super) fn make(
 fn fill(
     disk: &mut dyn Disk,
     options: StorageOptions,
-    part_bytes: u64,
+    Method { only_allocates, part_bytes }: Method,
     synced_bytes: &mut u64,
 ) -> WriteResult {
     let file = create(disk, UNFINISHED_SPARE)?;
+    // If the disk is full, writing shows how much still fits.
+    if only_allocates && file.allocate(options.segment_bytes).is_ok() {
+        return sync(disk, options, UNFINISHED_SPARE, &file);
+    }
     for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
         // A stop must not wait for up to 64 syncs. The next start removes the unfinished file.
         if disk.is_stopping() {
@@ -170,16 +189,30 @@ mod tests {
     #[test]
     fn late_spares_use_fewer_syncs_until_they_catch_up() {
         let mut spares = Spares::default();
-        let usual = spares.part_bytes();
+        let usual = spares.method();
         for _ in 0..10 {
-            spares.on_roll();
+            spares.on_roll(100);
         }
-        assert_eq!(spares.part_bytes(), 4 << 20);
+        assert_eq!(spares.method().part_bytes, 4 << 20);
         for _ in 0..4 {
             spares.add(SPARE.to_owned());
-            spares.on_roll();
+            spares.on_roll(100);
         }
-        assert_eq!(spares.part_bytes(), usual);
+        assert_eq!(spares.method(), usual);
+    }
+
+    #[test]
+    fn spare_after_large_records_is_only_allocated_but_reads_the_same() {
+        let mut spares = Spares::default();
+        for (record_bytes, only_allocates) in [(1 << 20, true), (100, false)] {
+            spares.on_roll(record_bytes);
+            assert_eq!(spares.method().only_allocates, only_allocates);
+            let directory = tempfile::tempdir().unwrap();
+            let mut disk = FileDisk::open(directory.path()).unwrap();
+            let options = StorageOptions { segment_bytes: 1 << 20, ..StorageOptions::default() };
+            make(&mut disk, options, spares.method()).unwrap();
+            assert_eq!(std::fs::read(directory.path().join(SPARE)).unwrap(), vec![0; 1 << 20]);
+        }
     }
 
     #[test]
@@ -188,7 +221,9 @@ mod tests {
         let mut disk = FileDisk::open(directory.path()).unwrap();
         let mut of_worker = disk.share();
         disk.begin_stop();
-        assert!(make(&mut of_worker, StorageOptions::default(), PART_BYTES).is_err());
+        assert!(
+            make(&mut of_worker, StorageOptions::default(), Spares::default().method()).is_err()
+        );
         assert_eq!(disk.open(UNFINISHED_SPARE).unwrap().size().unwrap(), 0);
         assert!(disk.open(SPARE).is_err());
     }

@@ -499,7 +499,8 @@ impl Wal {
         let segment = self.active.header.segment + 1;
         let opening =
             Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
-        self.spares.on_roll();
+        let records = self.chain.last + 2 - self.active.header.first_record;
+        self.spares.on_roll((self.active.offset + record.1.len()) as u64 / records);
         self.spare_wanted_from = 0;
         let (active, chain, write) = opening.begin(&mut self.spares, summary, Some(record));
         if self.options.sync {

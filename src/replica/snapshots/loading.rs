@@ -128,7 +128,7 @@ impl Snapshots {
                 raft.snapshot_transfers().on_installed(snapshot);
                 *state = loaded;
                 self.work = SnapshotWork::None;
-                self.last_bytes = id.bytes;
+                (self.last_bytes, self.last_estimate) = (id.bytes, None);
                 self.log_bytes = 0;
                 self.work_bytes = 0;
                 self.no_space_until = None;

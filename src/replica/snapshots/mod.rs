@@ -56,8 +56,8 @@ const WORK_PER_LOG_BYTE: u64 = 32;
 /// Settings for when snapshots are taken, their chunk size, and how much of the log outlives them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// The minimum log size that triggers a snapshot. The log must also reach half the size of the
-    /// last snapshot. A log that is expensive to apply counts as a 32nd of its
+    /// The minimum log size that triggers a snapshot. The log must also reach at least half the size
+    /// of the last snapshot. A log that is expensive to apply counts as a 32nd of its
     /// [work](StateMachine::work_bytes), if that is more than its size.
     pub floor_bytes: u64,
     /// The size of the slices in which a snapshot is written and sent, from 1 to
@@ -111,6 +111,8 @@ pub(super) struct Snapshots {
     offered: Option<(u64, Instant)>,
     /// The size of the last snapshot.
     pub(super) last_bytes: u64,
+    /// The state's estimate of that size, if this process has written that snapshot.
+    last_estimate: Option<u64>,
     /// When snapshot or compaction work started in this turn of the event loop, or `None` if there
     /// was none.
     busy_since: Option<Instant>,
@@ -179,6 +181,7 @@ impl Snapshots {
             no_space_until: None,
             offered: None,
             last_bytes: last.map_or(0, |last| last.bytes),
+            last_estimate: None,
             busy_since: None,
             longest_turn: Duration::ZERO,
             purge_through: None,
@@ -318,8 +321,14 @@ impl Snapshots {
 
     /// Returns the log size that triggers a snapshot. It varies by node id, so that nodes that
     /// share a disk do not take snapshots at the same time.
-    fn threshold(&self, id: NodeId) -> u64 {
-        let common = self.options.floor_bytes.max(self.last_bytes / 2);
+    ///
+    /// A snapshot of a growing state costs more than the last one, and frees little space. So that
+    /// growth counts too, up to a limit that keeps a restart short.
+    fn threshold(&self, id: NodeId, state: &StateMachine) -> u64 {
+        let growth =
+            self.last_estimate.map_or(0, |last| state.snapshot_bytes().saturating_sub(last));
+        let expected_bytes = self.last_bytes + growth.min(self.last_bytes * 2);
+        let common = self.options.floor_bytes.max(expected_bytes / 2);
         common.saturating_add(common / 8 * (id.0 % 4))
     }
 
@@ -344,7 +353,7 @@ impl Snapshots {
             *applied < state.index() && !covers(storage.snapshot_id(), applied.next())
         };
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
-            >= self.threshold(raft.member().id)
+            >= self.threshold(raft.member().id, state)
             || self.has_shrunk(state)
             || self.purge_through.is_some_and(|index| {
                 index <= state.index() && !covers(storage.snapshot_id(), index)
@@ -379,6 +388,7 @@ impl Snapshots {
             is_written: false,
         };
         let expected_bytes = state.snapshot_bytes();
+        self.last_estimate = Some(expected_bytes);
         storage.write_snapshot(
             snapshot,
             expected_bytes,
