@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let id: u64 = std::env::args().nth(1).ok_or("give this copy's id: 1, 2 or 3")?.parse()?;
     // ANCHOR: start
     let members = [(1, "127.0.0.1:9001"), (2, "127.0.0.1:9002"), (3, "127.0.0.1:9003")];
-    let options = NodeOptions::new(format!("data/copy-{id}")).with_members(id, members);
+    let options = NodeOptions::new(format!("data/node-{id}")).with_members(id, members);
     let node = EmbeddedNode::start(options)?;
     node.wait_until_serving(Duration::from_secs(60))?;
     let client = node.client()?;

@@ -1,4 +1,4 @@
-//! A service whose copies elect one primary, which issues invoice numbers.
+//! A service whose instances elect one primary, which issues invoice numbers.
 //!
 //! The primary keeps the last number in memory, so two primaries would issue a number twice. An
 //! election alone cannot prevent that: a primary that is paused or cut off does not know that it has
@@ -18,7 +18,7 @@ pub const ELECTION: &str = "invoices/primary";
 /// The key of the last number that was issued.
 pub const LAST_NUMBER: &str = "invoices/last";
 
-/// One term of office of one copy. Dropping it resigns.
+/// One term of office of one instance. Dropping it resigns.
 pub struct Primary {
     client: Client,
     office: Lock,
@@ -26,7 +26,7 @@ pub struct Primary {
 }
 
 impl Primary {
-    /// Waits until the copy called `name` is elected. If it later dies, another is elected after
+    /// Waits until the instance called `name` is elected. If it later dies, another is elected after
     /// about `ttl`.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl Primary {
         Ok(Self { client: client.clone(), office, last_number })
     }
 
-    /// Issues the next number. Returns `None` if another copy may have become the primary.
+    /// Issues the next number. Returns `None` if another instance may have become the primary.
     ///
     /// # Errors
     /// Fails if the cluster does not respond. The number may then have been stored, so drop this
@@ -54,7 +54,7 @@ impl Primary {
         Ok(Some(number))
     }
 
-    /// Waits for `pause`, and returns early with `true` if this copy loses the election meanwhile.
+    /// Waits for `pause`, and returns early with `true` if this instance loses the election meanwhile.
     pub fn is_replaced_within(&self, pause: Duration) -> bool {
         self.office.wait_lost(pause)
     }

@@ -1,4 +1,4 @@
-//! Runs one copy of the service with its own node inside, or one of the operator's commands. See
+//! Runs one instance of the service with its own node inside, or one of the operator's commands. See
 //! `README.md`.
 
 mod health;
@@ -50,14 +50,14 @@ fn main() -> std::process::ExitCode {
     result.inspect_err(|error| eprintln!("{error}")).map_or(1, |()| 0).into()
 }
 
-/// Runs a copy until its node ends.
+/// Runs an instance until its node ends.
 fn run(id: &str, directory: &str, addresses: &[&str]) -> Result {
     let node = Arc::new(EmbeddedNode::start(node_options(id, directory, addresses)?)?);
     if let Ok(address) = env::var("PRIMARY_HTTP") {
         let (listener, node) = (TcpListener::bind(address)?, Arc::clone(&node));
         thread::spawn(move || health::serve(&listener, &node));
     }
-    let (client, name) = (node.client()?, format!("copy {id}"));
+    let (client, name) = (node.client()?, format!("instance {id}"));
     thread::spawn(move || {
         loop {
             match serve_one_term(&client, &name) {
@@ -69,12 +69,12 @@ fn run(id: &str, directory: &str, addresses: &[&str]) -> Result {
         }
     });
     // The client would go on with the other nodes if this one failed, and so hide that the cluster
-    // can lose no further node. Exit instead, so that a supervisor restarts this copy.
+    // can lose no further node. Exit instead, so that a supervisor restarts this instance.
     node.wait_until_ended()?;
     Ok(())
 }
 
-/// Waits to be elected, and then issues invoices until another copy may have taken over.
+/// Waits to be elected, and then issues invoices until another instance may have taken over.
 fn serve_one_term(client: &Client, name: &str) -> Result {
     println!("{name} stands by");
     let mut primary = Primary::elect(client, name, TTL)?;

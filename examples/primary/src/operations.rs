@@ -1,7 +1,7 @@
-//! The settings of a copy, and the operator's commands.
+//! The settings of an instance, and the operator's commands.
 //!
 //! `PRIMARY_CERTS` names the directory with the certificates, which turns TLS on. `PRIMARY_JOIN` keeps
-//! a copy with an empty directory from forming a new cluster.
+//! an instance with an empty directory from forming a new cluster.
 
 use std::env;
 use std::path::PathBuf;
@@ -17,10 +17,10 @@ use crate::Result;
 /// How long a command waits for a change of the members.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the options of the copy `id`, given the addresses of the copies from 1 on.
+/// Returns the options of the instance `id`, given the addresses of the instances from 1 on.
 pub(crate) fn node_options(id: &str, directory: &str, addresses: &[&str]) -> Result<NodeOptions> {
     let mut options = NodeOptions::new(directory).with_members(id.parse()?, (1..).zip(addresses));
-    if let Some([ca, cert, key]) = tls_files(&format!("copy-{id}")) {
+    if let Some([ca, cert, key]) = tls_files(&format!("node-{id}")) {
         options = options.with_tls(NodeTls::new(ca, cert, key));
     }
     Ok(if env::var_os("PRIMARY_JOIN").is_some() { options.with_join() } else { options })
@@ -32,7 +32,7 @@ fn tls_files(name: &str) -> Option<[PathBuf; 3]> {
     Some(names.map(|name| directory.join(name)))
 }
 
-/// Connects to the copy at `address`, as the operator.
+/// Connects to the instance at `address`, as the operator.
 fn connect(address: &str) -> Result<Client> {
     let files = tls_files("operator").map(|files| files.map(Some));
     let read =
@@ -88,6 +88,6 @@ pub(crate) fn backup(at: &str, file: &str) -> Result {
 pub(crate) fn restore(source: &str, id: &str, directory: &str, addresses: &[&str]) -> Result {
     let restored = Restore::new(source).run(&node_options(id, directory, addresses)?)?;
     restored.warnings.iter().for_each(|warning| println!("warning: {warning}"));
-    println!("restored {} keys: start copy {id}, and add the others", restored.keys);
+    println!("restored {} keys: start instance {id}, and add the others", restored.keys);
     Ok(())
 }

@@ -8,7 +8,7 @@ use primary::{LAST_NUMBER, Primary};
 
 type TestResult = Result<(), Box<dyn Error>>;
 
-/// A TTL that ends soon after a copy is cut off.
+/// A TTL that ends soon after an instance is cut off.
 const SHORT_TTL: Duration = Duration::from_secs(2);
 /// A TTL that outlasts the test.
 const LONG_TTL: Duration = Duration::from_secs(600);
@@ -30,11 +30,11 @@ fn late_write_of_a_replaced_primary_fails() -> TestResult {
     let mut first = Primary::elect(&first_client, "first", SHORT_TTL)?;
 
     first_client.cut_off();
-    // This waits until the first copy's lease has expired.
+    // This waits until the first instance's lease has expired.
     let mut second = Primary::elect(&second_client, "second", LONG_TTL)?;
     assert_eq!([second.issue()?, second.issue()?], [Some(1), Some(2)]);
 
-    // Without the fence, the first copy would now issue number 1 again.
+    // Without the fence, the first instance would now issue number 1 again.
     first_client.heal();
     assert_eq!(first.issue()?, None);
     assert_eq!(second_client.get_text(LAST_NUMBER)?.value.as_deref(), Some("2"));

@@ -12,13 +12,13 @@ use tempfile::TempDir;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
-/// A machine for three copies. Each has a port for its node, and one for HTTP.
+/// A machine for three instances. Each has a port for its node, and one for HTTP.
 struct Site {
     directory: TempDir,
     ports: Vec<Port>,
 }
 
-/// A running copy. Dropping it kills the process.
+/// A running instance. Dropping it kills the process.
 struct Copy(Child);
 
 impl Site {
@@ -38,7 +38,7 @@ impl Site {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Starts the copy `id`, which knows the first `size` copies.
+    /// Starts the instance `id`, which knows the first `size` instances.
     fn start(&self, id: usize, size: usize) -> Result<Copy> {
         let addresses = Vec::from_iter((1..=size).map(|id| self.address(id))).join(" ");
         let mut command = self.command(&format!("{id} data-{id} {addresses}"));
@@ -47,7 +47,7 @@ impl Site {
         Ok(Copy(command.stdout(Stdio::piped()).spawn()?))
     }
 
-    /// Waits until the page `path` of the copy `id` contains `text`.
+    /// Waits until the page `path` of the instance `id` contains `text`.
     fn wait_for_page(&self, id: usize, path: &str, text: &str) {
         let get = || -> Result<String> {
             let (mut stream, mut page) =
@@ -69,12 +69,12 @@ impl Site {
 }
 
 impl Copy {
-    /// Returns the first invoice number that this copy issues.
+    /// Returns the first invoice number that this instance issues.
     fn first_invoice(&mut self) -> Result<u64> {
         let mut lines = BufReader::new(self.0.stdout.as_mut().ok_or("no output")?).lines();
         let number =
             lines.find_map(|line| line.ok()?.split_once("issues invoice ")?.1.parse().ok());
-        Ok(number.ok_or("the copy has exited")?)
+        Ok(number.ok_or("the instance has exited")?)
     }
 }
 
@@ -89,7 +89,7 @@ impl Drop for Copy {
 fn service_grows_with_tls_replaces_a_copy_and_recovers_from_the_loss_of_a_majority() -> Result {
     let site = Site { directory: TempDir::new()?, ports: free_ports(6)? };
     let at = site.address(1);
-    for name in ["copy-1 127.0.0.1", "copy-2 127.0.0.1", "copy-3 127.0.0.1", "operator"] {
+    for name in ["node-1 127.0.0.1", "node-2 127.0.0.1", "node-3 127.0.0.1", "operator"] {
         site.run(&format!("certificate {name}"))?;
     }
     let mut first = site.start(1, 1)?;

@@ -176,12 +176,14 @@ fn guide_says_what_to_do_in_each_state_of_a_node() {
         let text = read(page);
         let rows = text.lines().skip_while(|line| !line.starts_with(header)).skip(2);
         let cells = rows.map_while(|row| row.split('|').nth(column));
-        let states = cells.flat_map(|cell| cell.split(','));
+        // The guide has the names in comments, because no program prints them.
+        let names = cells.filter_map(|cell| cell.rsplit("<!--").next()?.split("-->").next());
+        let states = names.flat_map(|cell| cell.split(','));
         states.map(|state| state.trim().replace(" (exits)", "")).collect::<BTreeSet<_>>()
     };
     let mut states = states_in("docs/reference/states.md", "| State |", 1);
     assert!(states.remove("Serving"), "the table was not found");
-    assert_eq!(states_in("docs/troubleshooting.md", "| You see |", 2), states);
+    assert_eq!(states_in("docs/troubleshooting.md", "| You see |", 1), states);
 }
 
 /// mdBook renders and indexes only the pages that the summary lists.

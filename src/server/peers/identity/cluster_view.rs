@@ -114,7 +114,10 @@ impl ClusterView {
 
     /// Returns the same sentence for a cluster whose other members are at the addresses `others`.
     pub(crate) fn how_to_replace_at(&self, id: NodeId, others: &str) -> String {
-        self.replacement_advice.map_or_default(|advice| format!(". {}", advice(id, others)))
+        self.replacement_advice.map_or_default(|advice| {
+            let limit = "If a majority has lost its data, restore a surviving directory instead";
+            format!(". {limit}. {}", advice(id, others))
+        })
     }
 
     pub(crate) fn local_member(&self) -> Member {
