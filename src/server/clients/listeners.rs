@@ -14,7 +14,7 @@ const PER_TURN: usize = 64;
 #[derive(Debug, Default)]
 pub(in crate::server) struct Listeners {
     all: BTreeSet<ConnectionId>,
-    /// The connections that have sent no other request.
+    /// The connections that have sent no request since, which a full node closes.
     spare: BTreeSet<(Account, ConnectionId)>,
     /// The term of the latest leader, and the connections that have yet to hear of it.
     term: Term,
@@ -22,10 +22,9 @@ pub(in crate::server) struct Listeners {
 }
 
 impl Listeners {
-    /// Adds a connection, which is spare unless it `is_used`.
-    pub(super) fn add(&mut self, account: Account, id: ConnectionId, is_used: bool) {
+    pub(super) fn add(&mut self, account: Account, id: ConnectionId, is_spare: bool) {
         self.all.insert(id);
-        if !is_used {
+        if is_spare {
             self.spare.insert((account, id));
         }
     }

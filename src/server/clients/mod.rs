@@ -77,8 +77,8 @@ struct ClientState {
     is_proxy: bool,
     /// Whether the client can decode the explanation of a denial.
     wants_explanations: bool,
-    /// Whether the client has sent a request other than `AnnounceLeaders`.
-    is_used: bool,
+    /// Whether the client's latest request was `AnnounceLeaders`.
+    is_spare: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer
@@ -379,8 +379,9 @@ impl Clients {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
                 if request.body == RequestBody::AnnounceLeaders {
-                    self.listeners.add(client.account, id, client.is_used || client.is_proxy);
-                } else if !std::mem::replace(&mut client.is_used, true) {
+                    client.is_spare = !client.is_proxy;
+                    self.listeners.add(client.account, id, client.is_spare);
+                } else if std::mem::take(&mut client.is_spare) {
                     self.listeners.on_used(client.account, id);
                 }
                 if !client.is_proxy {

@@ -124,7 +124,7 @@ pub enum RequestBody {
         after: Option<u64>,
     },
     /// Asks the receiving node for a [`NewLeader`](super::ResponseBody::NewLeader) after each election,
-    /// and gets no response. A full node first closes the connections that have sent nothing else.
+    /// and gets no response. A full node first closes the connections that have sent nothing since.
     AnnounceLeaders,
     /// Tells the receiving node about a gateway and the load of its callers. It gets no response.
     Gateway(GatewayMessage),

@@ -8,12 +8,14 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
 use kvstore_protocol::client::RequestBody;
 
-use super::{Dispatcher, SPARE_PAUSE_MIN};
+use super::{Dispatcher, LinkState, SPARE_PAUSE_MIN};
 
 /// The first cluster version in which every member announces leaders.
 const VERSION: u32 = 7;
 /// How often the request is repeated. That keeps the connection open, and reveals a rebooted machine.
 const REPETITION: Duration = Duration::from_mins(1);
+/// The same interval for a connection that calls have used since, and that is therefore not spare.
+const AFTER_USE: Duration = Duration::from_secs(1);
 
 impl Dispatcher {
     /// Looks after the lookout, if there are watches. Call this after each progress notice and dial.
@@ -21,15 +23,22 @@ impl Dispatcher {
         let link = self.watches.first_remote_link().filter(|_| self.cluster_version >= VERSION);
         let Some(index) = link.and_then(|link| self.known.by_link(link)) else { return };
         let watched = self.known.nodes[index].id;
-        let others = self.known.nodes.iter_mut();
-        let usable = others.filter(|it| it.id != watched && it.is_up() && !it.is_demoted(now));
-        if let Some(node) = usable.max_by_key(|node| node.lookout_until) {
-            if let Some(link) = node.link.id()
-                && node.lookout_until.is_none_or(|until| until <= now)
+        // Asking also marks a connection as spare, so ask on all that a failover has left idle.
+        for index in 0..self.known.nodes.len() {
+            let node = &mut self.known.nodes[index];
+            let interval = if node.is_lookout { REPETITION } else { AFTER_USE };
+            if let LinkState::Up { link } = node.link
+                && node.id != watched
+                && node.is_idle()
+                && !self.watches.has_streams_on(link)
+                && node.asked_to_announce.is_none_or(|at| at + interval <= now)
             {
-                node.lookout_until = Some(now + REPETITION);
+                (node.asked_to_announce, node.is_lookout) = (Some(now), true);
                 self.send_untracked(link, RequestBody::AnnounceLeaders);
             }
+        }
+        let mut nodes = self.known.nodes.iter();
+        if nodes.any(|node| node.id != watched && node.is_up() && !node.is_demoted(now)) {
             return;
         }
         // The pause has doubled only once until the first dial. That dial skips its pause, because a

@@ -543,7 +543,7 @@ impl Dispatcher {
             return;
         };
         // A full node closes one lookout for another, so those must keep backing off.
-        if self.known.nodes[index].is_up() && self.known.nodes[index].lookout_until.is_none() {
+        if self.known.nodes[index].is_up() && !self.known.nodes[index].is_lookout {
             self.spare_pause = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }

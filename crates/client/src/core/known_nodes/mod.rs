@@ -110,8 +110,10 @@ pub(super) struct KnownNode {
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
-    /// When to ask the node again to announce leaders, if it has been asked on this connection.
-    pub(super) lookout_until: Option<Instant>,
+    /// When the node was last asked to announce leaders on this connection.
+    pub(super) asked_to_announce: Option<Instant>,
+    /// Whether no call has used the connection since then.
+    pub(super) is_lookout: bool,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
     /// time.
     failed_dial: Option<(u64, Instant)>,
@@ -404,7 +406,7 @@ impl KnownNodes {
         }
         node.awaited = 0;
         node.closing = None;
-        node.lookout_until = None;
+        (node.asked_to_announce, node.is_lookout) = (None, false);
         self.check_for_replacement(now);
     }
 
@@ -508,6 +510,7 @@ impl KnownNodes {
     /// Records that a call has sent an attempt to the node.
     pub(super) fn on_asked(&mut self, index: usize) {
         self.nodes[index].awaited += 1;
+        self.nodes[index].is_lookout = false;
     }
 
     /// Records that a call no longer waits for a response on `link`.
@@ -703,6 +706,11 @@ impl KnownNode {
     /// Returns whether the node is connected, and has sent its server hello.
     pub(super) fn is_up(&self) -> bool {
         matches!(self.link, LinkState::Up { .. })
+    }
+
+    /// Returns whether no call waits for the node.
+    pub(super) fn is_idle(&self) -> bool {
+        self.awaited == 0
     }
 
     /// Returns whether the node cannot be tried until its connection is closed or its slow dial

@@ -386,6 +386,10 @@ impl Watches {
         true
     }
 
+    pub(super) fn has_streams_on(&self, link: LinkId) -> bool {
+        self.links.contains_key(&link)
+    }
+
     /// Returns the oldest connection that has streams, unless its node is in this process.
     pub(super) fn first_remote_link(&self) -> Option<LinkId> {
         self.links.first().map(|(link, _)| *link).filter(|_| !self.is_node_local)

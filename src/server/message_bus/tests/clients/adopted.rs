@@ -46,6 +46,7 @@ fn pipe_is_accepted_at_the_limit_on_clients() {
 fn full_node_closes_a_connection_that_only_awaits_new_leaders() {
     let mut world = World::bootstrapped(1);
     let [(mut spare, name), (mut used, _)] = [(); LIMITS.clients].map(|()| world.connected(1));
+    spare.send_get(1);
     let listen = Request { body: RequestBody::AnnounceLeaders, ..request(1) };
     for client in [&mut spare, &mut used] {
         client.send(FrameKind::Request, |out| listen.encode(out));

@@ -68,3 +68,18 @@ fn lookout_that_full_nodes_keep_closing_is_redialled_ever_more_rarely() {
 fn cluster_whose_nodes_could_not_close_a_lookout_gets_none() {
     assert_eq!(Script::watching(6).0.notice(), "wait 400");
 }
+
+#[test]
+fn connection_that_a_failover_has_left_idle_becomes_spare() {
+    let (mut script, _) = Script::watching(7);
+    script.notice();
+    script.server_hello(B);
+    script.pull();
+    script.push(B, ResponseBody::NewLeader(id(B)));
+    script.advance(10);
+    script.pull();
+    script.respond(B, 10, ResponseBody::WatchCreated { oldest: Revision(1) });
+    let actions = script.push(B, ResponseBody::WatchProgress { complete: Revision(10) });
+    assert!(actions.starts_with("ask a"), "{actions}");
+    assert_eq!(script.sent[A].as_ref().unwrap().body, RequestBody::AnnounceLeaders);
+}
