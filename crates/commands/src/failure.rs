@@ -72,7 +72,7 @@ pub(crate) enum Failure {
          addresses have changed, restart all nodes with the new addresses in kvstore's --peers. If \
          their data is permanently lost, stop {answering} and run `kvstore restore` on a surviving \
          data directory, or start one kv_etcd with --force-new-cluster (see \
-         docs/troubleshooting.md#kvstorenoleader)"
+         docs/run.md#restore)"
     )]
     NoMajority {
         /// The members that respond, as text.

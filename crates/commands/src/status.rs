@@ -143,6 +143,12 @@ impl<'a> ClusterStatus<'a> {
                 {
                     "no leader is known: follow the advice in the warnings".to_owned()
                 }
+                None if self.statuses().any(|status| status.cluster.is_err()) => {
+                    "no leader is known: a majority of the nodes must be running with their data. If \
+                     that data is lost, no member can be replaced, so restore a surviving directory \
+                     (docs/run.md#restore)"
+                        .to_owned()
+                }
                 None => {
                     "no leader is known: a majority of the nodes must be running and able to reach \
                      each other"
@@ -201,8 +207,8 @@ impl<'a> ClusterStatus<'a> {
             let in_cluster = self.statuses().filter(|other| other.cluster.is_ok());
             let mut members = in_cluster.flat_map(|other| &other.members);
             if members.any(|member| member.id == status.id) {
-                "has an empty data directory and cannot rejoin until it is replaced and \
-                 lists another member"
+                "has an empty data directory: mount its disk, or run `kv_client member replace` and \
+                 start it with --peers"
             } else {
                 "is not a member: `kv_client member add` invites it"
             }

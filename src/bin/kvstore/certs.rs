@@ -45,8 +45,8 @@ pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
             let ca = flags.directory.join("ca.crt");
             if let Some(serial) = old_serial.filter(|_| !written.contains(&ca)) {
                 lines += &format!(
-                    "The old certificate stays valid. Once nothing uses it, run:\n    kv_client \
-                     certificate revoke --issuer {} --serial {serial}\n",
+                    "This does not revoke the old certificate. Once nothing uses it, run:\n    \
+                     kv_client certificate revoke --issuer {} --serial {serial}\n",
                     shell_word(ca.as_os_str().as_encoded_bytes())
                 );
             }

@@ -117,8 +117,8 @@ fn status_does_not_trust_an_emptied_node_that_responds_first() {
     assert_eq!((status, lines.len(), stderr.as_str()), (0, 4, ""), "{stdout}");
     assert_eq!(
         lines[0],
-        "node 2 leads; node 1 has an empty data directory and cannot rejoin until it is replaced and \
-         lists another member"
+        "node 2 leads; node 1 has an empty data directory: mount its disk, or run \
+         `kv_client member replace` and start it with --peers"
     );
     assert!(lines[2].contains("no-cluster") && lines[3].contains("leader"), "{stdout}");
 

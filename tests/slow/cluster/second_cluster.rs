@@ -143,7 +143,7 @@ fn replaced_node_without_peers_rejoins_by_its_advice() -> Result<()> {
     cluster.start(0)?;
     check_waits(&mut cluster, 0, since, "with --join and those endpoints in --peers")?;
     let status = kv(&cluster, 2, "status")?;
-    ensure!(status.text().contains("lists another member"), "{status:?}");
+    ensure!(status.text().contains("start it with --peers"), "{status:?}");
 
     kill(&mut cluster, 0)?;
     let mut advised = cluster.command(0);

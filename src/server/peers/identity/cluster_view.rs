@@ -405,8 +405,8 @@ impl ClusterView {
 /// already has one.
 pub(crate) fn old_directory_hint(label: &str) -> String {
     format!(
-        "If you meant to create a new cluster, node {label} has started on an old data directory, \
-         such as ./data: stop all nodes, and move that directory aside"
+        "If you meant to create a new cluster without data, node {label} has started on an old \
+         data directory, such as ./data: stop all nodes, and move that directory aside"
     )
 }
 
