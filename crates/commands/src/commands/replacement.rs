@@ -78,7 +78,7 @@ impl Runner<'_> {
         if let Err(Error::Rejected { message, .. }) = &mut plan
             && message.ends_with("start with the prefix")
         {
-            *message += ", or add --relative";
+            *message += ", or add --relative. The prefix '' covers all keys";
         }
         self.replace(&plan?, &arguments.apply, file.is_none(), None)
     }
