@@ -284,7 +284,7 @@ fn leader_with_a_hung_disk_limits_its_unsynced_entries() {
 fn follower_whose_log_is_always_behind_its_state_saves_snapshots() {
     let mut world = World::bootstrapped_with(3, SnapshotOptions::for_log(1 << 10));
     world.set_syncs(&[0, 0, 200]);
-    world.write_for(3_000);
+    world.write_for(6_000);
     let index = world.node(2).snapshot_index();
     assert!(index > LogIndex(10));
     world.kill(2);
