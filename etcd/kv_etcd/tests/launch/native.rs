@@ -102,7 +102,7 @@ fn client_that_is_given_one_url_learns_only_client_addresses() -> Result<()> {
     follower(&members)?.get("colour")?;
     eventually("the status shows every member's name", || {
         let table = kv_client(port, &["status"]).ok()?;
-        members.iter().all(|member| table.contains(&format!("  {}\n", member.name))).then_some(())
+        members.iter().all(|member| table.contains(&format!("  {}  ", member.name))).then_some(())
     })?;
     for command in [&["status"][..], &["member", "list"]] {
         let output = kv_client(port, command)?;
