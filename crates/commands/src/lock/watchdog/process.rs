@@ -65,7 +65,8 @@ fn run() -> io::Result<()> {
         _ = signal_hook::flag::register(signal, Arc::default());
     }
     let mut job = Job::new(leader.group(), Vec::new());
-    channel.send_group(job.group)?;
+    // If `kv_client` has died, the command may be running already, so `obey` must still end it.
+    _ = channel.send_group(job.group);
     let reports = Arc::clone(&channel);
     thread::Builder::new().spawn(move || follow_children(&leader, &reports))?;
     _ = channel.send_report(Report::Ended(obey(&channel, &mut job, descriptor)));
