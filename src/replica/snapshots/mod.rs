@@ -288,7 +288,8 @@ impl Snapshots {
     ///   size, unless its disk is nearly low on space. That is enough for a follower to receive the
     ///   snapshot and then continue with entries. Before the transfer starts, the log has grown by
     ///   about half the snapshot's size at most, or a new snapshot would be due. During the
-    ///   transfer, it grows by less than the snapshot's size if the follower can keep up.
+    ///   transfer, it grows by less than the snapshot's size if the follower can keep up. A state
+    ///   that grows fast has a higher [threshold](Self::threshold), and may need a second transfer.
     ///
     /// The entries up to `forgotten_at` are never kept, because `history --forget` has dropped their values.
     pub(super) fn compact_log(
