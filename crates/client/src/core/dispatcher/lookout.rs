@@ -14,7 +14,7 @@ use super::{Dispatcher, LinkState, SPARE_PAUSE_MIN};
 const VERSION: u32 = 7;
 /// How often the request is repeated. That keeps the connection open, and reveals a rebooted machine.
 const REPETITION: Duration = Duration::from_mins(1);
-/// The same interval for a connection that calls have used since, and that is therefore not spare.
+/// How long after its last call a connection to a follower becomes spare again.
 const AFTER_USE: Duration = Duration::from_secs(1);
 
 impl Dispatcher {
@@ -22,18 +22,20 @@ impl Dispatcher {
     pub(super) fn keep_lookout(&mut self, now: Instant) {
         let link = self.watches.first_remote_link().filter(|_| self.cluster_version >= VERSION);
         let Some(index) = link.and_then(|link| self.known.by_link(link)) else { return };
-        let watched = self.known.nodes[index].id;
+        let (watched, leader) = (self.known.nodes[index].id, self.leader());
         // Asking also marks a connection as spare, so ask on all that a failover has left idle.
         for index in 0..self.known.nodes.len() {
             let node = &mut self.known.nodes[index];
-            let interval = if node.is_lookout { REPETITION } else { AFTER_USE };
+            // The next write or renewal needs the leader's connection, so a full leader must keep it.
+            let is_leader = leader.is_some() && node.id == leader;
+            let interval = if node.is_lookout || is_leader { REPETITION } else { AFTER_USE };
             if let LinkState::Up { link } = node.link
                 && node.id != watched
                 && node.is_idle()
                 && !self.watches.has_streams_on(link)
-                && node.asked_to_announce.is_none_or(|at| at + interval <= now)
+                && node.used_at.is_none_or(|at| at + interval <= now)
             {
-                (node.asked_to_announce, node.is_lookout) = (Some(now), true);
+                (node.used_at, node.is_lookout) = (Some(now), true);
                 self.send_untracked(link, RequestBody::AnnounceLeaders);
             }
         }

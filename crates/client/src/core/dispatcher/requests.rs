@@ -284,7 +284,7 @@ impl Dispatcher {
             overdue: false,
         });
         pending.round.on_tried(&self.known.nodes[index]);
-        self.known.on_asked(index);
+        self.known.on_asked(index, now);
         let session = pending.slot.map(|slot| slot.session);
         if let Some(session) = session {
             self.ephemeral.on_attempt_sent(session);

@@ -110,9 +110,9 @@ pub(super) struct KnownNode {
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
-    /// When the node was last asked to announce leaders on this connection.
-    pub(super) asked_to_announce: Option<Instant>,
-    /// Whether no call has used the connection since then.
+    /// When the connection was last used, once the node has been asked on it to announce leaders.
+    pub(super) used_at: Option<Instant>,
+    /// Whether no call has used the connection since the last such request.
     pub(super) is_lookout: bool,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
     /// time.
@@ -406,7 +406,7 @@ impl KnownNodes {
         }
         node.awaited = 0;
         node.closing = None;
-        (node.asked_to_announce, node.is_lookout) = (None, false);
+        (node.used_at, node.is_lookout) = (None, false);
         self.check_for_replacement(now);
     }
 
@@ -508,9 +508,10 @@ impl KnownNodes {
     }
 
     /// Records that a call has sent an attempt to the node.
-    pub(super) fn on_asked(&mut self, index: usize) {
-        self.nodes[index].awaited += 1;
-        self.nodes[index].is_lookout = false;
+    pub(super) fn on_asked(&mut self, index: usize, now: Instant) {
+        let node = &mut self.nodes[index];
+        node.awaited += 1;
+        (node.used_at, node.is_lookout) = (node.used_at.map(|_| now), false);
     }
 
     /// Records that a call no longer waits for a response on `link`.

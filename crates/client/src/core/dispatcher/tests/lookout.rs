@@ -83,3 +83,20 @@ fn connection_that_a_failover_has_left_idle_becomes_spare() {
     assert!(actions.starts_with("ask a"), "{actions}");
     assert_eq!(script.sent[A].as_ref().unwrap().body, RequestBody::AnnounceLeaders);
 }
+
+#[test]
+fn connection_to_the_leader_is_not_spare_between_writes() {
+    let (mut script, _) = Script::watching(7);
+    script.notice();
+    script.server_hello(B);
+    script.pull();
+    script.push(B, ResponseBody::NewLeader(id(B)));
+    script.respond(A, 10, ResponseBody::WatchProgress { complete: Revision(10) });
+    script.put();
+    script.pull();
+    script.written(B, 10, false);
+    script.done();
+    script.pull();
+    let notices = (1..=700).find(|_| script.notice().contains("ask b"));
+    assert_eq!(notices, Some(600), "it is spare only after a minute without calls");
+}
