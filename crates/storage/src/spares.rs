@@ -22,8 +22,8 @@ const PART_BYTES: u64 = 256 << 10;
 /// The maximum number of times that `PART_BYTES` is doubled. At this value, preallocating a 16 MiB
 /// file takes four syncs.
 const MAX_HURRY: u32 = 4;
-/// Records of this average size need no spare whose zeroes are written. That would double the bytes on
-/// their way to the disk, and save each sync only a change of the file's metadata.
+/// The average record size from which a spare is only allocated. Filling it with zeroes would double
+/// the bytes written to the disk, and would save each sync only an update of the file's metadata.
 const LARGE_RECORD_BYTES: u64 = 256 << 10;
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -46,7 +46,7 @@ fn recycled_segment(name: &str) -> Option<u64> {
 pub(super) struct Method {
     /// Whether it is enough to reserve the space.
     only_allocates: bool,
-    /// How many zeroes to write between two syncs otherwise.
+    /// How many bytes to write between two syncs, if the spare is filled with zeroes.
     part_bytes: u64,
 }
 
