@@ -35,7 +35,7 @@ impl Dispatcher {
                 && !self.watches.has_streams_on(link)
                 && node.used_at.is_none_or(|at| at + interval <= now)
             {
-                (node.used_at, node.is_lookout) = (Some(now), true);
+                node.used_at = Some(now);
                 self.send_untracked(link, RequestBody::AnnounceLeaders);
             }
         }

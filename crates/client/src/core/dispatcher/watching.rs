@@ -102,6 +102,10 @@ impl Dispatcher {
 
     /// Queues a request that belongs to no call. It takes the id `next_request`.
     pub(super) fn send_untracked(&mut self, link: LinkId, body: RequestBody) {
+        // Any other request makes the node forget that the connection is spare.
+        if let Some(index) = self.known.by_link(link) {
+            self.known.nodes[index].is_lookout = body == RequestBody::AnnounceLeaders;
+        }
         let request = self.untracked_request(body);
         self.link_actions.push_back(Action::Send { link, request });
     }

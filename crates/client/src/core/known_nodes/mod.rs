@@ -112,7 +112,7 @@ pub(super) struct KnownNode {
     closing: Option<Closing>,
     /// When the connection was last used, once the node has been asked on it to announce leaders.
     pub(super) used_at: Option<Instant>,
-    /// Whether no call has used the connection since the last such request.
+    /// Whether nothing has been sent on the connection since the last such request.
     pub(super) is_lookout: bool,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
     /// time.

@@ -85,6 +85,18 @@ fn connection_that_a_failover_has_left_idle_becomes_spare() {
 }
 
 #[test]
+fn lookout_is_spare_again_a_second_after_it_has_cancelled_a_late_stream() {
+    let (mut script, _) = Script::watching(7);
+    script.notice();
+    script.server_hello(B);
+    script.pull();
+    script.push(B, ResponseBody::WatchCreated { oldest: Revision(1) });
+    assert_eq!(script.sent[B].as_ref().unwrap().body, RequestBody::CancelWatch { watch: 0 });
+    assert_eq!((1..=700).find(|_| script.notice().contains("ask b")), Some(10));
+    assert_eq!(script.sent[B].as_ref().unwrap().body, RequestBody::AnnounceLeaders);
+}
+
+#[test]
 fn connection_to_the_leader_is_not_spare_between_writes() {
     let (mut script, _) = Script::watching(7);
     script.notice();
