@@ -62,9 +62,9 @@ impl FromPyObject<'_, '_> for Seconds {
             Ok(seconds) if seconds >= 0.0 => {
                 Ok(Self(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)))
             }
-            Ok(seconds) => {
-                Err(PyValueError::new_err(format!("{seconds} is no duration: give 0 s or more")))
-            }
+            Ok(seconds) => Err(PyValueError::new_err(format!(
+                "{seconds} is no duration: give a positive number"
+            ))),
             Err(_) if object.is_instance_of::<PyDelta>() => object.extract().map(Self),
             Err(_) => Err(PyTypeError::new_err("a duration is a number of seconds or a timedelta")),
         }
