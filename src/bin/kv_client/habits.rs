@@ -8,7 +8,8 @@ use clap::error::{ContextKind, ContextValue};
 /// the second is a subcommand or an option of the first.
 const HABITS: &[(&[&str], &str)] = &[
     (&["set", "hset", "write"], "`put KEY VALUE`"),
-    (&["setex", "psetex", "expire"], "`put KEY VALUE --ttl D`"),
+    (&["setex", "psetex"], "`put KEY VALUE --ttl D`"),
+    (&["expire", "pexpire"], "`ttl KEY D`"),
     (&["setnx"], "`cas --absent KEY NEW`"),
     (&["mset", "mget", "multi"], "`txn`"),
     (&["exists", "read", "cat"], "`get KEY`"),
@@ -16,7 +17,6 @@ const HABITS: &[(&[&str], &str)] = &[
     (&["keys", "ls", "list"], "`scan PREFIX --keys-only`"),
     (&["dbsize", "--count-only"], "`scan --count`"),
     (&["get --keys-only", "get --limit"], "`scan PREFIX` with that option"),
-    (&["ttl"], "`lease ttl LEASE`"),
     (&["subscribe", "psubscribe"], "`watch`"),
     (&["monitor"], "`top`"),
     (&["ping", "info", "health", "endpoint", "alarm"], "`status`"),

@@ -265,6 +265,13 @@ fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     operands::parse(&command, words).map_err(|error| {
         let advice = habits::advice(&first, words, &command).filter(|_| error.use_stderr());
         let surplus = || {
+            let subcommand = words.iter().skip(1).find_map(|word| command.find_subcommand(word));
+            let runs_program =
+                subcommand.is_some_and(|it| it.get_arguments().any(Arg::is_last_set));
+            if runs_program && !words.iter().any(|word| word == "--") {
+                return "there is an operand too many: put `--` before the COMMAND to run"
+                    .to_owned();
+            }
             describe_split_list(&error, &LIST_OPTIONS).unwrap_or_else(|| {
                 "there is an unknown option or an operand too many: quote a key or a value that \
                  contains spaces"
@@ -373,6 +380,10 @@ mod tests {
             ("user|get|app", "there is no `user get`: use `user show NAME`"),
             ("lease|set", "unrecognized subcommand 'set'"),
             ("get|k|set", "there is an unknown option or an operand too many"),
+            ("lock|job|sh|-c|true", "there is an operand too many: put `--` before the COMMAND"),
+            ("follow|app/|cat", "there is an operand too many: put `--` before the COMMAND"),
+            ("lock|a|b|--|true", "there is an unknown option or an operand too many"),
+            ("expire|k|10", "there is no `expire`: use `ttl KEY D`"),
             ("get|-p|9001|k", "there is no `get -p`: use `--port`"),
             ("get|--prefx|k", "unexpected argument '--prefx' found; a similar argument exists"),
             ("cas|-k|--absnt|v", "unexpected argument '--absnt' found; a similar argument exists"),
