@@ -37,14 +37,15 @@ mod relay;
 pub mod settings;
 mod start;
 
-use std::env;
+use std::ffi::CString;
 use std::io::Write;
-use std::os::unix::process::CommandExt;
+use std::os::unix::ffi::OsStringExt;
 use std::pin::pin;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::task::{self, Poll, Waker};
+use std::{env, iter};
 
 use anyhow::{Context, Error, Result, anyhow};
 use kvstore::unstable::{NodeContext, NodeHandle, NodeThread, ServerConfig, prepare_process};
@@ -80,18 +81,24 @@ pub fn run(settings: Settings) -> ExitCode {
         log.flush();
         return ExitCode::SUCCESS;
     };
-    if error.is::<start::Restart>()
-        && let Ok(program) = env::current_exe()
-    {
+    if error.is::<start::Restart>() {
         log::warn!("{error}; restarting");
         log.flush();
         // Restart with `exec`, because not every supervisor restarts a process that has failed. If
         // `exec` fails, the error that is reported below asks the operator to restart.
-        _ = Command::new(program).args(env::args_os().skip(1)).exec();
+        _ = restart();
     }
     let error = start::SetAside::explain(error, &data_dir);
     log.report_failure(&format!("kv_etcd: {error:#}"));
     ExitCode::FAILURE
+}
+
+/// Replaces this process with a new run of its command line. `CommandExt::exec` would first make SIGPIPE
+/// fatal, while the node's thread may still write to the pipes of the gateway, which has ended.
+fn restart() -> Result<!> {
+    let words = iter::once(env::current_exe()?.into_os_string()).chain(env::args_os().skip(1));
+    let words = words.map(|word| CString::new(word.into_vec())).collect::<Result<Vec<_>, _>>()?;
+    match nix::unistd::execv(&words[0], &words)? {}
 }
 
 /// Opens the outputs of the log, and installs the logger.

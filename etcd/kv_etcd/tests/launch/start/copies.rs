@@ -1,5 +1,8 @@
 //! Tests of data directories that were rolled back or set aside.
 
+use std::sync::mpsc::RecvTimeoutError::Timeout;
+use std::time::Duration;
+
 use kvstore_core::types::NodeId;
 
 use super::*;
@@ -84,6 +87,31 @@ fn old_copies_rejoin_without_an_operator() -> Result<()> {
     members[1].kill()?;
     assert_eq!((members[0].id()?, members[0].put("key", "last")?), (id, first + 3));
     Ok(())
+}
+
+/// The node's writes to a closed pipe raise that signal, at a moment that a test cannot choose.
+#[test]
+fn member_survives_sigpipe_while_it_restarts_to_rejoin() -> Result<()> {
+    let mut members = running(3)?;
+    let copy_back = back_up(&members[0])?;
+    members[0].put("key", "new")?;
+    members[1..].iter().try_for_each(|other| wait_until_witnessed(other, &members[0]))?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    copy_back()?;
+    // Only a member that has started alone learns too late that it is a copy.
+    members[0].spawn()?;
+    members[0].wait_for_log("no link to node")?;
+    let pid = members[0].pid()?;
+    let (_running, stopped) = std::sync::mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_micros(100)).is_err_and(|it| it == Timeout) {
+            _ = rustix::process::kill_process(pid, Signal::PIPE);
+        }
+    });
+    members[1..].iter_mut().try_for_each(Member::spawn)?;
+    members[0].wait_for_log("; restarting")?;
+    members[0].wait_for_log("sets its data aside")?;
+    all_have(&members, "key", "new")
 }
 
 #[test]
