@@ -26,7 +26,7 @@ impl Dispatcher {
         // Asking also marks a connection as spare, so ask on all that a failover has left idle.
         for index in 0..self.known.nodes.len() {
             let node = &mut self.known.nodes[index];
-            // The next write or renewal needs the leader's connection, so a full leader must keep it.
+            // A node at its limit of connections closes spare ones, but writes need the leader's.
             let is_leader = leader.is_some() && node.id == leader;
             let interval = if node.is_lookout || is_leader { REPETITION } else { AFTER_USE };
             if let LinkState::Up { link } = node.link

@@ -102,7 +102,7 @@ impl Dispatcher {
 
     /// Queues a request that belongs to no call. It takes the id `next_request`.
     pub(super) fn send_untracked(&mut self, link: LinkId, body: RequestBody) {
-        // Any other request makes the node forget that the connection is spare.
+        // A node treats a connection as spare only while `AnnounceLeaders` is its last request.
         if let Some(index) = self.known.by_link(link) {
             self.known.nodes[index].is_lookout = body == RequestBody::AnnounceLeaders;
         }

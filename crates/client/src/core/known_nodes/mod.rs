@@ -110,9 +110,9 @@ pub(super) struct KnownNode {
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
-    /// When the connection was last used, once the node has been asked on it to announce leaders.
+    /// When a call or `AnnounceLeaders` was last sent. It is `None` before the first of the latter.
     pub(super) used_at: Option<Instant>,
-    /// Whether nothing has been sent on the connection since the last such request.
+    /// Whether the node holds the connection to be spare, because of its last `AnnounceLeaders`.
     pub(super) is_lookout: bool,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its
     /// time.
